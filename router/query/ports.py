@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Protocol
 
 import msgspec
@@ -14,40 +15,60 @@ from raylite.protocol.features.transfer import TransferReply, TransferRequest
 from raylite.protocol.query import Answer, Failure, Query, Rows
 
 
-class DatabaseRoute(msgspec.Struct, frozen=True):
-    """The actors that serve one database, ranked for clients in one region.
+@dataclass(slots=True)
+class DatabaseRoute:
+    """The actors that serve one database, for clients in one region.
 
     Attributes:
         database_id: The database's id.
         primary: The primary's actor.
-        actors_nearest_first: The actors that can serve a read, best first. The list includes the primary.
-        forbids_in_process_reads: Whether only the first of those may open its database file. That is so if it runs
-            in a host. It is also so for an isolated database, because a client such as a gateway serves others too.
+        live_actors: The primary, and the replicas that are believed to respond. A replica that the policy leaves out
+            still serves its open transactions.
+        rank: Computes `actors_nearest_first`. Without it, `live_actors` has that order.
+        actors_with_private_files: The actors whose database files no client may open. Those are the ones in a host, and
+            all of an isolated database, because a client such as a gateway serves others too.
         on_demand_replica_region: The region of a nearer replica that a session read should start, or "".
-        omitted_replicas: The live replicas that the policy has left out. They still serve their open transactions.
     """
 
     database_id: str
     primary: str
-    actors_nearest_first: list[str]
-    forbids_in_process_reads: bool = False
+    live_actors: list[str]
+    rank: Callable[[], list[str]] | None = field(default=None, compare=False)
+    actors_with_private_files: tuple[str, ...] = ()
     on_demand_replica_region: str = ""
-    omitted_replicas: tuple[str, ...] = ()
+    _order: list[str] | None = field(default=None, init=False, compare=False)
+
+    @property
+    def actors_nearest_first(self) -> list[str]:
+        """The actors that can serve a read, best first. The list includes the primary.
+
+        The first use runs the routing policy, so a query that only the primary may answer must not use this.
+        """
+        if self._order is None:
+            self._order = self.rank() if self.rank else self.live_actors
+        return self._order
+
+    @property
+    def forbids_in_process_reads(self) -> bool:
+        """Whether only the nearest actor itself may open its database file."""
+        return self.actors_nearest_first[0] in self.actors_with_private_files
 
     @classmethod
     def from_candidate_actors(
         cls, database_id: str, primary: str, copies: Sequence[Candidate], policy: RoutingPolicy, region: str
     ) -> DatabaseRoute:
-        """Build a route from `copies`, a database's primary and replicas, as `policy` ranks them for `region`.
+        """Build a route from `copies`, a database's primary and replicas, which `policy` ranks for `region`.
 
         Ignore any actor that the policy returns but `copies` lacks. If the policy omits the primary, append it.
         """
-        names = {one.actor for one in copies}
-        nearest = [one.actor for one in policy.rank(region, copies) if one.actor in names]
-        if primary not in nearest:
-            nearest.append(primary)
-        omitted = tuple(one.actor for one in copies if one.alive and one.actor not in nearest)
-        return cls(database_id, primary, nearest, omitted_replicas=omitted)
+
+        def rank() -> list[str]:
+            names = {one.actor for one in copies}
+            nearest = [one.actor for one in policy.rank(region, copies) if one.actor in names]
+            return nearest if primary in nearest else [*nearest, primary]
+
+        replicas = [one.actor for one in copies if one.alive and one.actor != primary]
+        return cls(database_id, primary, [*replicas, primary], rank)
 
 
 class QueryReply(msgspec.Struct, frozen=True):

@@ -223,7 +223,7 @@ class QueryRequest(abc.ABC):
         if self._loop.time() < (due := self._started_at_loop_time + limits.LONG_QUERY_SECONDS):
             self._loop.call_at(due, self.cancel)
         elif self._route:
-            self._routing_state.transport.cancel_query(self._route.actors_nearest_first, self._query.number)
+            self._routing_state.transport.cancel_query(self._route.live_actors, self._query.number)
 
     async def cancel_and_stop_retries(self) -> None:
         """Cancel the query and send no further attempt. A write that was sent may still take effect."""

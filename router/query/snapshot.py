@@ -15,7 +15,7 @@ class SnapshotRequest(ReadRequest):
         replica = self._query.replica
         if replica == ANY_REPLICA:
             return route.actors_nearest_first
-        if replica in route.actors_nearest_first or replica in route.omitted_replicas:
+        if replica in route.live_actors or replica in route.actors_nearest_first:
             return [replica]
         return [route.primary]  # it reports the transaction as lost, unless it is a gateway
 

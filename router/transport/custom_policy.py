@@ -1,7 +1,8 @@
-"""Runs a program's routing policy, so that no mistake in it can fail a query."""
+"""Runs a program's routing policy, so that no mistake in it can fail a query or stop a client."""
 
 from __future__ import annotations
 
+import threading
 import traceback
 from collections.abc import Callable, Sequence
 from itertools import islice
@@ -11,8 +12,9 @@ import cloudpickle
 import msgspec
 
 from raylite.policies.routing import Candidate, Nearest, RoutingPolicy
-from raylite.runtime.platform.signals import reraise_if_from_signal_handler
 
+RANK_SECONDS: Final = 2.0
+"""How long a client waits for `rank`. The caller may be the event loop, which all of the client's queries need."""
 _MAX_RANKED_CANDIDATES: Final = 1000
 """How much of a policy's result is read. The result may be an endless iterator."""
 _MAX_PROBLEM_CHARACTERS: Final = 300
@@ -39,6 +41,7 @@ class CustomPolicy:
     def __init__(self, pickled: bytes, default: Nearest, on_failure: Callable[[str], object]) -> None:
         self._default = default
         self._on_failure = on_failure
+        self._turn = threading.Lock()  # a `rank` that reads in a session must not start threads without end
         try:
             self._policy = cast("RoutingPolicy", cloudpickle.loads(pickled))
         except (Exception, SystemExit) as error:  # noqa: BLE001 - whatever its own code raises
@@ -49,21 +52,37 @@ class CustomPolicy:
     def rank(self, caller_region: str, candidates: Sequence[Candidate]) -> list[Candidate]:
         """Give the policy all candidates in the default order, each with a time, and return those that it chooses."""
         default = self._default.rank(caller_region, candidates)
-        if self._policy is None:
+        if (policy := self._policy) is None:
             return default
         left_out = sorted(
             (one for one in candidates if one not in default),
             key=lambda one: self._default.time_ms(caller_region, one),
         )
         offered = {one.actor: self._with_time(caller_region, one) for one in (*default, *left_out)}
+        results: list[list[Candidate]] = []
+
+        def run() -> None:
+            try:
+                with self._turn:
+                    ranked = policy.rank(caller_region, tuple(offered.values()))
+                    actors = dict.fromkeys(one.actor for one in islice(ranked, _MAX_RANKED_CANDIDATES))
+                results.append([offered[actor] for actor in actors if actor in offered])
+            except BaseException as error:  # noqa: BLE001 - whatever its own code raises
+                self._report("`rank` raised an exception or returned no list of candidates", error)
+
+        thread = threading.Thread(target=run, name="raylite-routing-policy", daemon=True)
         try:
-            ranked = self._policy.rank(caller_region, tuple(offered.values()))
-            actors = dict.fromkeys(one.actor for one in islice(ranked, _MAX_RANKED_CANDIDATES))
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - whatever its own code raises
-            reraise_if_from_signal_handler(error)
-            self._report("`rank` raised an exception or returned no list of candidates", error)
+            thread.start()
+        except RuntimeError as error:
+            self._report("it cannot be run", error)
             return default
-        return [offered[actor] for actor in actors if actor in offered]
+        thread.join(RANK_SECONDS)
+        if thread.is_alive() and not results:
+            self._policy = None
+            self._report(
+                "this process has stopped using it", TimeoutError(f"`rank` took over {RANK_SECONDS:g} s")
+            )
+        return results[0] if results else default
 
     def _with_time(self, caller_region: str, candidate: Candidate) -> Candidate:
         if candidate.round_trip_ms is not None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-import msgspec
-
 from raylite.policies.placement.hosts import effective_placement_mode
 from raylite.policies.routing import Candidate
 from raylite.protocol.catalogue import ActorPlacement, RouteEntry
@@ -23,8 +21,8 @@ from raylite.router.transport.routing_table import RoutingTableWatcher
 class RouteCache:
     """A cache of routes whose actors are ranked by the routing policy for one client region.
 
-    A route is ranked on first use, and again after its record or the policy has changed. Round trips change every few
-    seconds, and affect only the routes with replicas.
+    A route is ranked for its first session read, and again after its record or the policy has changed. Round
+    trips change every few seconds, and affect only the routes with replicas.
 
     Attributes:
         ranked_routes_by_database: The ranked routes by database name. Any thread may look one up, and call
@@ -44,7 +42,7 @@ class RouteCache:
         routing.route_change_listeners.append(self._invalidate)
 
     def rank_and_cache_route(self, name: str) -> DatabaseRoute | None:
-        """Rank a database's primary and replicas with the routing policy, and cache and return the resulting route.
+        """Build, cache and return a database's route. The routing policy runs when a read first needs the order.
 
         Return None if no route is known, or if the registry and the routing actor disagree about it. Any thread may
         call this.
@@ -85,16 +83,11 @@ class RouteCache:
             entry.database_id, entry.primary.actor, copies, routing.routing_policy, self._client_region
         )
         is_isolated = effective_placement_mode(entry.placement_mode, self._config) is PlacementMode.ISOLATED
-        return msgspec.structs.replace(
-            route,
-            forbids_in_process_reads=is_isolated
-            or any(
-                one.host_actor
-                for one in replicas_and_primary(entry)
-                if one.actor == route.actors_nearest_first[0]
-            ),
-            on_demand_replica_region=on_demand_replica_region(entry, self._client_region, self._latencies),
+        route.actors_with_private_files = tuple(
+            one.actor for one in replicas_and_primary(entry) if is_isolated or one.host_actor
         )
+        route.on_demand_replica_region = on_demand_replica_region(entry, self._client_region, self._latencies)
+        return route
 
     def _on_round_trip_change(self) -> None:
         self._round_trips_ms = []

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import math
 import sys
+import threading
 import warnings
 
 import cloudpickle
@@ -16,6 +17,7 @@ from raylite.cli.status.reports import print_system_status
 from raylite.client.monitoring.system import SystemStatus, fetch_routing_policy
 from raylite.policies.routing import Candidate, Nearest
 from raylite.protocol.regions import Regions
+from raylite.router.transport import custom_policy
 from raylite.router.transport.custom_policy import CustomPolicy
 
 REPLICA, PRIMARY = "replica:shop:weur", "primary:shop"
@@ -123,6 +125,18 @@ def test_order_has_the_primary_and_only_the_databases_copies(rank, order):
     in_world(case)
 
 
+def test_policy_that_hangs_is_given_up(monkeypatch):
+    monkeypatch.setattr(custom_policy, "RANK_SECONDS", 0.01)
+    released, failures = threading.Event(), []
+    monkeypatch.setattr(cloudpickle, "loads", lambda _: Policy(lambda *_: released.wait(5) and []))
+    policy = CustomPolicy(b"", Nearest(), failures.append)
+    candidates = [Candidate("own", "weur")]
+    assert policy.rank("weur", candidates) == candidates
+    released.set()
+    assert policy.rank("weur", candidates) == candidates
+    assert failures == ["this process has stopped using it (TimeoutError: `rank` took over 0.01 s)"]
+
+
 def test_warning_that_is_an_error_stops_no_query():
     async def case(world):
         raised = []
@@ -143,7 +157,7 @@ def test_failure_is_reported_again_to_a_new_routing_actor():
         await world.routing.stop()
         world.routing = Routing(world)
         await asyncio.sleep(25)
-        await world.query("shop")
+        assert (await world.caller.get_route("shop")).actors_nearest_first == [REPLICA, PRIMARY]
         await asyncio.sleep(0.1)
         assert "ZeroDivisionError" in (await fetch_routing_policy(world.call_process))[1]
 
