@@ -8,6 +8,8 @@ from tests.simulation.system.workload import prepared
 
 from raylite.protocol.config import Config
 from raylite.protocol.errors import DatabaseNotFound, Unreachable
+from raylite.protocol.operations import StartReplicas
+from raylite.protocol.status import ActorHealth
 
 pytestmark = pytest.mark.slow
 
@@ -67,6 +69,18 @@ def test_replica_that_lacks_a_write_is_named_at_the_timeout():
         await insert(database, 1)
         with pytest.raises(Unreachable, match=r"after 3 s \(no replica is ready in apac\)"):
             await database.wait_for_replicas(timeout=3)
+
+    used(use, config=Config(placement="shared"))
+
+
+def test_replica_that_clients_still_avoid_is_not_ready():
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        await database.wait_for_replicas()
+        record = driver._runtime.routing_table_watcher.route_records_by_name["shop"]
+        record.health_by_actor = {**record.health_by_actor, "replica:shop:apac": ActorHealth(alive=False)}
+        positions = await database._send(StartReplicas())
+        assert [region for region, bookmark in positions.bookmarks.items() if not bookmark] == ["apac"]
 
     used(use, config=Config(placement="shared"))
 
