@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
 from statistics import geometric_mean, median
 from typing import Any
 
@@ -409,6 +410,38 @@ def _fork(results: Results) -> str:
     )
 
 
+def _peak(results: Results) -> str:
+    groups: dict[tuple[str, str], list[list[dict[str, Any]]]] = {}
+    for series in results["peak"]["series"]:
+        groups.setdefault((series["work"], series["transport"]), []).append(series["levels"])
+    return table(
+        (
+            "Work",
+            "Transport",
+            "Highest rate",
+            "Lowest share after a peak",
+            "Timeouts",
+            "Server's peak memory",
+        ),
+        [
+            (
+                work.capitalize(),
+                {"http": "HTTP", "websocket": "WebSocket"}[transport],
+                f"{max(one['per_second'] for levels in group for one in levels):,.0f}/s",
+                f"{min(map(_lowest_share, group)):.2f}",
+                f"{sum(one['failures']['timeout'] for levels in group for one in levels):,}",
+                f"{max(one['peak_mb'] for levels in group for one in levels):,} MB",
+            )
+            for (work, transport), group in groups.items()
+        ],
+    )
+
+
+def _lowest_share(levels: list[dict[str, Any]]) -> float:
+    rates: list[float] = [one["per_second"] for one in levels]
+    return min(rate / peak for rate, peak in zip(rates, accumulate(rates, max), strict=True))
+
+
 def _abuse(results: Results) -> str:
     return table(
         ("The abuser sends", "Other tenant's errors", "Median", "99th percentile", "Gateway's peak memory"),
@@ -538,6 +571,7 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "pythons": _pythons,
     "capacity": _capacity,
     "wagtail": _wagtail,
+    "peak": _peak,
     "abuse": _abuse,
     "recovery": _recovery,
     "outage": _outage,
