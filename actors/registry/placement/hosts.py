@@ -237,10 +237,10 @@ class HostPool:
             is_starting = not all(one.max_primaries_and_replicas for one in staying)
             if needs_another_host_actor(staying, capacity, for_primary=is_primary):
                 is_starting = self._start_host(group, in_region)
-            if may_wait and is_starting and boottime() - began < _FREE_SLOT_WAIT_SECONDS:
-                loads = [one for one in loads if one.primary_and_replica_count < capacity]
             last_node = self._last_node_by_closed_actor.get(actor, "")
             loads = self._best_candidates(loads, set() if node else self._nodes_of_other_copies(actor))
+            if may_wait and is_starting and boottime() - began < _FREE_SLOT_WAIT_SECONDS:
+                loads = [one for one in loads if one.primary_and_replica_count < capacity]
             if (
                 host := choose_host_actor(loads, node)
                 if node
