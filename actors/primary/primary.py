@@ -776,7 +776,7 @@ class Primary(ActorService):
             self._may_open.set()
 
     def _needs_confirmation(self, epoch: int) -> bool:
-        """Return whether a successor can have won an epoch between that of the local file and this one."""
+        """Return whether a successor can have won an epoch between the local file's epoch and this one."""
         return epoch != self._recorded_epoch + 1
 
     async def _confirm_assignment(self) -> None:

@@ -218,7 +218,7 @@ class HostPool:
         where the actor last ran. A node that cannot write, is suspect, or has another copy is the last choice.
 
         With `may_wait`, a host that is starting is preferred to one with `host_capacity` guests. A primary stays where
-        it is placed, so a burst would otherwise make the guests of one host close their files for good.
+        it is placed, so a burst would otherwise leave one host with more guests than can have open files.
 
         Raises:
             Overloaded: The region's host actors are full of databases that are in use.
