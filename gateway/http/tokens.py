@@ -167,12 +167,12 @@ class TokenAuthorizer:
 
         Fetches are rate-limited. Raises `Overloaded` if too many distinct tokens wait for a fetch, or if
         waiting requests fill half of the gateway's request slots. Unknown clients therefore cannot take the
-        slots of known ones.
+        slots of known ones. The gateway's own refresh has no `token_id`, and is never refused.
         """
         # Before the first fetch, every tenant is unknown.
         others = self._refresh_waiters.keys() - {token_id} if self._cursor else ()
-        if self._refresh_waiters.total() >= limits.HTTP_REQUESTS // 2 or len(others) >= limits.HTTP_STRANGERS:
-            waiting = self._refresh_waiters.total()
+        waiting = self._refresh_waiters.total()
+        if token_id and (waiting >= limits.HTTP_REQUESTS // 2 or len(others) >= limits.HTTP_STRANGERS):
             raise Overloaded(
                 f"too many requests ({waiting}) are waiting for the gateway to validate their tokens", waiting
             )

@@ -143,6 +143,21 @@ def test_a_token_for_a_database_that_was_deleted_and_brought_back_goes_on() -> N
     run(case)
 
 
+def test_guesses_do_not_keep_the_gateway_from_refreshing() -> None:
+    system = System()
+
+    async def case() -> None:
+        await _refused(system, made("guess")[1])
+        guesses = [system.authorizer.check(made("guess")[1], Scope.READ, "shop") for _ in range(200)]
+        found = await asyncio.gather(
+            *guesses, system.authorizer._refresh_token_cache(), return_exceptions=True
+        )
+        assert isinstance(found[-2], Overloaded)
+        assert found[-1] is None
+
+    run(case)
+
+
 def test_a_new_token_is_known_at_once_and_guesses_are_not_all_looked_up() -> None:
     system = System()
 
