@@ -44,6 +44,7 @@ from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.system import follower_actor_name
 from raylite.router.background import background
+from raylite.runtime.ports.registry import ListEntries
 
 ROW_BYTES = 30_000
 WRITE_INTERVAL_SECONDS = 3.0
@@ -125,7 +126,7 @@ async def create_tenants(s3: S3, count: int) -> list[Tenant]:
 
     await for_each(map(name_of, range(count)), 8, create)
     store = open_store(s3.url("cold", delayed=False))
-    entries = (await registry.list_database_page(PATTERN, "", count)).entries
+    entries = (await registry.perform(ListEntries(PATTERN, "", count), TIMEOUT_SECONDS)).entries
     return [Tenant(one.name, databases[one.name], Archive(store, one.database_id)) for one in entries]
 
 

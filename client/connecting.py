@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from raylite.client import pickles  # noqa: F401 - it defines how handles are pickled
-from raylite.client.admin.by_registry import ask_registry
+from raylite.client.admin.registry_calls import ask_registry
 from raylite.client.catalogue import check_is_string, uses_gateway
 from raylite.client.database import AsyncDatabase
 from raylite.client.handles import open_database_handle
@@ -28,6 +28,7 @@ from raylite.protocol.errors import NotAllowed, ParameterError, Unavailable
 from raylite.protocol.hosting import PlacementMode
 from raylite.router.background import background
 from raylite.router.remote.address import default_url, is_url
+from raylite.runtime.ports.registry import GetLocation, GetOrCreateDatabase, LookUp
 
 
 def connect(
@@ -159,17 +160,15 @@ async def connect_async(
     runtime = await process.runtime_for_running_loop(joined)
     entry = await ask_registry(
         runtime,
-        lambda registry: (
-            registry.get_or_create_database(name, location_hint or "", here, mode.value, where, changes)
-            if create
-            else registry.lookup(name)
-        ),
+        GetOrCreateDatabase(name, location_hint or "", here, mode, where, changes)
+        if create
+        else LookUp(name),
     )
     where.check_is_met(entry.name, entry.allowed_regions, jurisdiction_name(entry, joined))
     database = open_database_handle(runtime, entry, here)
     if create and entry.state is DatabaseState.CREATING and may_have_warning(describe_entry(entry, joined)):
         with suppress(Unavailable):  # the database exists in any case
-            _, status = await ask_registry(runtime, lambda registry: registry.location_status(entry.name))
+            _, status = await ask_registry(runtime, GetLocation(entry.name))
             if status.warning:
                 warnings.warn(status.warning, RuntimeWarning, stacklevel=2)
     return database

@@ -234,7 +234,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         router, admin = await self._admin.open(name, database_id)
         return AsyncDatabase(router, database_id, admin)
 
-    async def _send(self, operation: ops.Operation[T]) -> T:
+    async def _send(self, operation: ops.AdminOperation[T]) -> T:
         return await self._admin.send(
             msgspec.structs.replace(operation, database=self.name, database_id=self._executor.database_id)
         )

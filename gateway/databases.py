@@ -25,6 +25,7 @@ from raylite.protocol.system import REGION_OF_UNLABELLED_NODES
 from raylite.router.query.router import Router
 from raylite.router.transport.routing_table import HIBERNATING_NAME_SECONDS
 from raylite.runtime.platform.retry import retry
+from raylite.runtime.ports.registry import LookUp, ReadUsage
 
 REGISTRY_PATIENCE: Final[Mapping[type[Exception], float]] = dict.fromkeys(
     (Unreachable, NotPrimary, NoQuorum), limits.ACTOR_CALL_TIMEOUT_SECONDS
@@ -104,7 +105,7 @@ class GatewayDatabaseManager:
 
     async def _fetch_route(self, name: str) -> DatabaseEntry:
         try:
-            entry = await self._actors.registry_proxy().lookup(name)
+            entry = await self._actors.registry.perform(LookUp(name))
         finally:
             del self._lookups[name]
         if name not in (entry.name, entry.database_id):  # a token keeps the id from before an undelete
@@ -141,10 +142,10 @@ class GatewayDatabaseManager:
             check_regions_allowed(entry.name, (region,), entry.allowed_regions, advice)
 
     async def lookup(self, name: str) -> DatabaseEntry:
-        return await retry(lambda: self._actors.registry_proxy().lookup(name), REGISTRY_PATIENCE)
+        return await retry(lambda: self._actors.registry.perform(LookUp(name)), REGISTRY_PATIENCE)
 
     async def open(self, name: str) -> AsyncDatabase:
         return open_database_handle(self._runtime, await self.lookup(name), self._region)
 
     async def read_usage(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
-        return await self._actors.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).read_usage(queries)
+        return await self._actors.registry.perform(ReadUsage(tuple(queries)))

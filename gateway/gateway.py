@@ -33,6 +33,7 @@ from raylite.runtime.platform import log
 from raylite.runtime.platform.paths import node_data_directory
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.platform.tasks import wait_for_event
+from raylite.runtime.ports.registry import GetKeptGateways, KeepGateways
 from raylite.runtime.ports.rpc import outcome_unknown_if_unreachable
 
 
@@ -227,12 +228,12 @@ async def stop_gateways(
 
 
 async def _kept_gateways(port: int) -> GatewayOptions | None:
-    return await retry(lambda: process.peers.registry_proxy().kept_gateways(port), REGISTRY_PATIENCE)
+    return await retry(lambda: process.peers.registry.perform(GetKeptGateways(port)), REGISTRY_PATIENCE)
 
 
 async def _keep_gateways(port: int, options: GatewayOptions | None) -> None:
     with outcome_unknown_if_unreachable(f"the gateways on port {port}"):
-        await retry(lambda: process.peers.registry_proxy().keep_gateways(port, options), REGISTRY_PATIENCE)
+        await retry(lambda: process.peers.registry.perform(KeepGateways(port, options)), REGISTRY_PATIENCE)
 
 
 async def _own_node_or_all_live_nodes(*, every_node: bool) -> Sequence[Node]:

@@ -43,6 +43,7 @@ from raylite.protocol.system import Settings
 from raylite.protocol.versions import PROTOCOL
 from raylite.runtime.platform.tasks import cancel_and_wait
 from raylite.runtime.platform.work_queue import WorkQueue
+from raylite.runtime.ports.registry import GetOverview
 from raylite.runtime.ports.rpc import make_actor_proxy
 
 
@@ -103,7 +104,7 @@ async def hosted(
         jobs = WorkQueue(lambda work: stack.push_async_callback(cancel_and_wait, asyncio.create_task(work)))
         on_jobs(jobs)
         if authorizer is None:
-            authorizer = tokens = TokenAuthorizer(runtime.actor_client.registry_proxy, databases, root_token)
+            authorizer = tokens = TokenAuthorizer(runtime.actor_client.registry, databases, root_token)
             tokens.refresh_periodically(jobs)
         app = application(databases, authorizer, databases, spool, is_stopping)
         await stack.enter_async_context(app.router.lifespan_context(app))
@@ -197,7 +198,7 @@ def own_application(
 
 async def _collect_metrics() -> list[MetricSample]:
     """Collect the metrics of all actors that respond."""
-    overview = await process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).overview()
+    overview = await process.peers.registry.perform(GetOverview())
     requests = [
         make_actor_proxy(ActorService, process.peers.call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS).metrics()
         for one in overview.actors

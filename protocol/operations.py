@@ -1,7 +1,7 @@
-"""The administrative operations. Each is one message, with its HTTP route and the access that it needs there.
+"""The base class of all operations, and the administrative ones, which users send through the `Admin` port.
 
-A client sends an operation through the `Admin` port. The gateway makes the routes from these classes, and their
-docstrings appear in its OpenAPI document.
+The gateway makes its routes from the administrative operations, and their docstrings appear in its OpenAPI document.
+The operations that only raylite itself sends are in `runtime.ports.registry`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _READ: Final = (Scope.READ,)
 _ADMIN: Final = (Scope.ADMIN,)
 DESCRIBE: Final = Rule("reading a database's status or usage", _READ)
 EXPECTED_ID_PARAMETER: Final = "database_id"
-"""The query parameter that carries `Operation.database_id` to a gateway."""
+"""The query parameter that carries `AdminOperation.database_id` to a gateway."""
 
 
 class Effect(enum.Enum):
@@ -45,20 +45,41 @@ class Effect(enum.Enum):
     ACTS_ONCE = enum.auto()
 
 
-class Operation(msgspec.Struct, Generic[ResultT_co], frozen=True, kw_only=True):
-    """The base class of the operations. Its type argument is the result.
+class Operation(msgspec.Struct, Generic[ResultT_co], frozen=True):
+    """A request with one handler. Its type argument is the result.
+
+    Attributes:
+        effect: Whether it may be repeated.
+        seconds: The time that the registry gets to respond.
+    """
+
+    effect: ClassVar[Effect]
+    seconds: ClassVar[float] = limits.ACTOR_CALL_TIMEOUT_SECONDS
+
+    @classmethod
+    def result_type(cls) -> Any:
+        """Return the type argument."""
+        return get_args(vars(cls)["__orig_bases__"][0])[0]
+
+    @classmethod
+    def operation_id(cls) -> str:
+        """Return the class's name in snake case."""
+        return re.sub("(?<=.)(?=[A-Z])", "_", cls.__name__).lower()
+
+
+class AdminOperation(Operation[ResultT_co], frozen=True, kw_only=True):
+    """An operation that also works by URL, with its HTTP route and the access that it needs there.
 
     The fields of a subclass are the request's query parameters for GET, and its JSON body otherwise.
 
     Attributes:
         database: The name of the database, or "" if the operation concerns all databases.
         database_id: If it is set, the operation fails if the name now belongs to another database.
-        route: The HTTP method, and the path below the database's.
+        route: The HTTP method, and the path below the database's. With "", the gateway has no route for it.
         collection: The path that takes the place of the database's if `database` is "".
         is_d1: Whether Cloudflare D1 defines the route's JSON. Such an operation has an adapter at each end.
         accepts_deleted: Whether the database may be deleted, so that a gateway does not look it up.
         patches: For a PATCH, the record of which the field `changes` has some values. The body is `changes`.
-        seconds: The time that the registry gets to respond.
     """
 
     database: str = ""
@@ -66,12 +87,11 @@ class Operation(msgspec.Struct, Generic[ResultT_co], frozen=True, kw_only=True):
 
     route: ClassVar[str]
     rule: ClassVar[Rule]
-    effect: ClassVar[Effect]
     collection: ClassVar[str] = "/database"
     is_d1: ClassVar[bool] = False
     accepts_deleted: ClassVar[bool] = False
     patches: ClassVar[type[msgspec.Struct] | None] = None
-    seconds: ClassVar[float] = limits.ACTOR_START_TIMEOUT_SECONDS
+    seconds = limits.ACTOR_START_TIMEOUT_SECONDS
 
     @property
     def subject(self) -> str:
@@ -86,23 +106,14 @@ class Operation(msgspec.Struct, Generic[ResultT_co], frozen=True, kw_only=True):
     @classmethod
     def argument_fields(cls) -> list[msgspec.structs.FieldInfo]:
         """Return the fields that the subclass adds."""
-        return [one for one in msgspec.structs.fields(cls) if one.name not in Operation.__struct_fields__]
-
-    @classmethod
-    def result_type(cls) -> Any:
-        """Return the type argument."""
-        return get_args(vars(cls)["__orig_bases__"][0])[0]
-
-    @classmethod
-    def operation_id(cls) -> str:
-        """Return the class's name in snake case."""
-        return re.sub("(?<=.)(?=[A-Z])", "_", cls.__name__).lower()
+        inherited = AdminOperation.__struct_fields__
+        return [one for one in msgspec.structs.fields(cls) if one.name not in inherited]
 
 
 # A new name is a claim on all names, so an operation that makes one needs its scope for all databases.
 
 
-class CreateDatabase(Operation[DatabaseInfo], frozen=True):
+class CreateDatabase(AdminOperation[DatabaseInfo], frozen=True):
     """Create a database. See `raylite.create_database` for the fields.
 
     Attributes:
@@ -132,7 +143,7 @@ class CreateDatabase(Operation[DatabaseInfo], frozen=True):
         return self.name
 
 
-class ListDatabases(Operation[DatabasePage], frozen=True):
+class ListDatabases(AdminOperation[DatabasePage], frozen=True):
     """List the databases whose names match a GLOB pattern and sort after `after`, without asking their actors.
 
     Attributes:
@@ -153,7 +164,7 @@ class ListDatabases(Operation[DatabasePage], frozen=True):
     is_d1 = True
 
 
-class DeleteDatabase(Operation[None], frozen=True):
+class DeleteDatabase(AdminOperation[None], frozen=True):
     """Delete a database. With `force`, proceed even if its last writes cannot be uploaded to cold storage."""
 
     force: bool = False
@@ -164,7 +175,7 @@ class DeleteDatabase(Operation[None], frozen=True):
     is_d1 = True
 
 
-class EraseDatabase(Operation[Erasure], frozen=True):
+class EraseDatabase(AdminOperation[Erasure], frozen=True):
     """Remove an existing or deleted database from the nodes and from cold storage. It cannot be undeleted.
 
     A deleted database needs its id if other deleted or erased ones had its name. The result has the fields of Python's
@@ -178,7 +189,7 @@ class EraseDatabase(Operation[Erasure], frozen=True):
     seconds = limits.ERASE_WAIT_SECONDS + limits.ACTOR_START_TIMEOUT_SECONDS
 
 
-class ListDeletedDatabases(Operation[DeletedPage], frozen=True):
+class ListDeletedDatabases(AdminOperation[DeletedPage], frozen=True):
     """List the deleted databases whose names match a GLOB pattern, and whose data is still stored.
 
     The list is sorted by name and id, and starts behind `after` and `after_id`. The result has `databases`, each with
@@ -200,7 +211,7 @@ class ListDeletedDatabases(Operation[DeletedPage], frozen=True):
             raise ParameterError("the limit is out of range", f"Use a limit from 1 to {limits.HTTP_PAGE:,}.")
 
 
-class RenameDatabase(Operation[DatabaseInfo], frozen=True):
+class RenameDatabase(AdminOperation[DatabaseInfo], frozen=True):
     """Give a database another name. Its id, history, bookmarks and tokens stay.
 
     The result has the fields of Python's `DatabaseInfo`.
@@ -217,7 +228,7 @@ class RenameDatabase(Operation[DatabaseInfo], frozen=True):
             raise InvalidName(self.new_name, "a name must not have the form of a database id")
 
 
-class UndeleteDatabase(Operation[DatabaseInfo], frozen=True):
+class UndeleteDatabase(AdminOperation[DatabaseInfo], frozen=True):
     """Recover a deleted database from cold storage. `database` can also be its id."""
 
     new_name: str = ""
@@ -233,7 +244,7 @@ class UndeleteDatabase(Operation[DatabaseInfo], frozen=True):
         return self.new_name or self.database
 
 
-class SetReadReplication(Operation[DatabaseInfo], frozen=True):
+class SetReadReplication(AdminOperation[DatabaseInfo], frozen=True):
     """Give a database a replica in every region that it may use, or no replicas."""
 
     mode: Literal["auto", "disabled"]
@@ -250,7 +261,7 @@ class ReplicaPositions(msgspec.Struct, frozen=True):
     bookmarks: dict[str, str]
 
 
-class StartReplicas(Operation[ReplicaPositions], frozen=True):
+class StartReplicas(AdminOperation[ReplicaPositions], frozen=True):
     """Start the replicas that would otherwise wait for their first read, and get the position of each replica.
 
     The result's field `bookmarks` has a bookmark for each region, or "" until that replica serves sessions.
@@ -261,7 +272,7 @@ class StartReplicas(Operation[ReplicaPositions], frozen=True):
     effect = Effect.SETS
 
 
-class GetBookmark(Operation[str], frozen=True):
+class GetBookmark(AdminOperation[str], frozen=True):
     """Get the bookmark of the last write at or before a Unix time in microseconds."""
 
     time_us: int
@@ -272,7 +283,7 @@ class GetBookmark(Operation[str], frozen=True):
     is_d1 = True
 
 
-class Restore(Operation[Restored], frozen=True):
+class Restore(AdminOperation[Restored], frozen=True):
     """Restore a database to its state at a bookmark."""
 
     bookmark: str
@@ -288,7 +299,7 @@ def _check_count(name: str, value: int, least: int, most: int) -> None:
         raise ParameterError(f"{name} must be an integer from {least} to {most:,}, not {value!r}")
 
 
-class ListCommits(Operation[undo.CommitPage], frozen=True):
+class ListCommits(AdminOperation[undo.CommitPage], frozen=True):
     """List up to `limit` commits of a database, newest first.
 
     They follow the bookmark `since` and the Unix time `since_us`, and end with the bookmark `until`. For the next page,
@@ -311,7 +322,7 @@ class ListCommits(Operation[undo.CommitPage], frozen=True):
             Bookmark.parse(bookmark)
 
 
-class Diff(Operation[undo.Difference], frozen=True):
+class Diff(AdminOperation[undo.Difference], frozen=True):
     """Compare the schema and all tables of a database at the bookmarks `start` and `end`.
 
     For each table, up to `rows` inserted, updated and deleted rows are shown. The result has the fields of Python's
@@ -332,7 +343,7 @@ class Diff(Operation[undo.Difference], frozen=True):
         Bookmark.parse(self.end)
 
 
-class Undo(Operation[undo.Undone], frozen=True):
+class Undo(AdminOperation[undo.Undone], frozen=True):
     """Reverse the changes between the bookmarks `start` and `end` in one transaction, and keep the later writes.
 
     The tables in `exclude` stay as they are. With `dry_run`, the transaction is rolled back. The result has the fields
@@ -357,7 +368,7 @@ class Undo(Operation[undo.Undone], frozen=True):
             )
 
 
-class GetStatus(Operation[DatabaseInfo], frozen=True):
+class GetStatus(AdminOperation[DatabaseInfo], frozen=True):
     """Get the regions of a database and the status of its actors.
 
     The result has the fields of Python's `DatabaseInfo`.
@@ -368,7 +379,7 @@ class GetStatus(Operation[DatabaseInfo], frozen=True):
     effect = Effect.READS
 
 
-class GetSpan(Operation[TimeSpan], frozen=True):
+class GetSpan(AdminOperation[TimeSpan], frozen=True):
     """Get the earliest and latest states that time travel can reach.
 
     The result has the fields of Python's `TimeSpan`.
@@ -379,7 +390,7 @@ class GetSpan(Operation[TimeSpan], frozen=True):
     effect = Effect.READS
 
 
-class GetUsage(Operation[Usage], frozen=True):
+class GetUsage(AdminOperation[Usage], frozen=True):
     """Get the usage of a database by hour, region and role.
 
     `since` and `until` are times in ISO 8601 format. The result has the fields of Python's `Usage`.
@@ -393,7 +404,7 @@ class GetUsage(Operation[Usage], frozen=True):
     effect = Effect.READS
 
 
-class ListUsage(Operation[list[Usage]], frozen=True):
+class ListUsage(AdminOperation[list[Usage]], frozen=True):
     """Get the usage of each database whose name matches a GLOB pattern. By URL, it is a list and a `GetUsage` each."""
 
     pattern: str
@@ -429,7 +440,7 @@ class SizePage(msgspec.Struct, frozen=True):
     total: int
 
 
-class ListSizes(Operation[SizePage], frozen=True):
+class ListSizes(AdminOperation[SizePage], frozen=True):
     """List or rank the databases whose names match a GLOB pattern, by size, load or latency, without waking any.
 
     With `with_usage`, each database has its `usage` from `since` to `until`, which are times in ISO 8601 format.
@@ -469,7 +480,7 @@ class Forked(msgspec.Struct, frozen=True):
     limits: DatabaseLimits = DatabaseLimits()
 
 
-class Fork(Operation[Forked], frozen=True):
+class Fork(AdminOperation[Forked], frozen=True):
     """Create an independent copy of a database, from its current state or from `bookmark`.
 
     `limits` has the fields of the `limits` route. The result has the fork's `name`, `uuid` and `limits`.
@@ -495,7 +506,7 @@ class Fork(Operation[Forked], frozen=True):
         return self.name
 
 
-class Verify(Operation[Verified], frozen=True):
+class Verify(AdminOperation[Verified], frozen=True):
     """Compare a database with a copy that is rebuilt from cold storage.
 
     The result has the fields of Python's `Verified`.
@@ -506,7 +517,7 @@ class Verify(Operation[Verified], frozen=True):
     effect = Effect.READS
 
 
-class ListQueries(Operation[RunningQueries], frozen=True):
+class ListQueries(AdminOperation[RunningQueries], frozen=True):
     """List the running queries and open transactions of the databases whose names match a GLOB pattern."""
 
     pattern: str = ""
@@ -517,7 +528,7 @@ class ListQueries(Operation[RunningQueries], frozen=True):
     effect = Effect.READS
 
 
-class CancelQuery(Operation[QueryInFlight], frozen=True):
+class CancelQuery(AdminOperation[QueryInFlight], frozen=True):
     """Cancel a running query or an open transaction, if its database's name matches a GLOB pattern."""
 
     query_id: int
@@ -532,7 +543,7 @@ class CancelQuery(Operation[QueryInFlight], frozen=True):
 # A tenant must not lift its own limits, or choose its neighbours and nodes.
 
 
-class SetPlacement(Operation[None], frozen=True):
+class SetPlacement(AdminOperation[None], frozen=True):
     """Choose whether a database runs in its own actors, or shares a host with other databases.
 
     A `dedicated` database runs in a host for a short time after a failover or a drain. An `isolated` one never does.
@@ -545,7 +556,7 @@ class SetPlacement(Operation[None], frozen=True):
     effect = Effect.SETS
 
 
-class SetLocation(Operation[None], frozen=True):
+class SetLocation(AdminOperation[None], frozen=True):
     """Start to move a database to another region, or to change its durability.
 
     An omitted field stays as it is. The change is finished when `moving_to` in the database's status is empty.
@@ -563,7 +574,7 @@ class SetLocation(Operation[None], frozen=True):
             checked_region_name(self.region)
 
 
-class SetLimits(Operation[DatabaseLimits], frozen=True):
+class SetLimits(AdminOperation[DatabaseLimits], frozen=True):
     """Limit the size of a database, make it read-only, or protect it.
 
     An omitted field stays as it is, and a null `max_bytes` removes the size limit. The result has all the limits.
@@ -583,7 +594,7 @@ class SetLimits(Operation[DatabaseLimits], frozen=True):
 # With `database` or `pattern`, these operations concern only its tokens, and need their scope only there.
 
 
-class CreateToken(Operation[NewToken], frozen=True):
+class CreateToken(AdminOperation[NewToken], frozen=True):
     """Create an API token. See `raylite.create_token` for the fields.
 
     Attributes:
@@ -615,7 +626,7 @@ class CreateToken(Operation[NewToken], frozen=True):
         return f"token {self.name!r}"
 
 
-class ListTokens(Operation[list[TokenInfo]], frozen=True):
+class ListTokens(AdminOperation[list[TokenInfo]], frozen=True):
     """List up to `limit` API tokens whose names sort after `after`."""
 
     after: str = ""
@@ -628,7 +639,7 @@ class ListTokens(Operation[list[TokenInfo]], frozen=True):
     effect = Effect.READS
 
 
-class RevokeToken(Operation[None], frozen=True):
+class RevokeToken(AdminOperation[None], frozen=True):
     """Revoke an API token, and the tokens derived from it.
 
     Attributes:
@@ -656,7 +667,7 @@ class RevokeToken(Operation[None], frozen=True):
 TokenOperation = CreateToken | ListTokens | RevokeToken
 
 
-class GetAccess(Operation[Grant], frozen=True):
+class GetAccess(AdminOperation[Grant], frozen=True):
     """Get the caller's own access. A gateway with a custom authorizer needs `database` to find a tenant's."""
 
     route = "GET /access"
@@ -665,6 +676,6 @@ class GetAccess(Operation[Grant], frozen=True):
     effect = Effect.READS
 
 
-def all_operations() -> list[type[Operation[Any]]]:
-    """Return the classes of this module's operations."""
-    return Operation.__subclasses__()
+def admin_operations() -> list[type[AdminOperation[Any]]]:
+    """Return the classes of the administrative operations."""
+    return AdminOperation.__subclasses__()

@@ -16,7 +16,7 @@ from raylite.client.sync import Database
 from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.errors import DatabaseNotFound, Error, Unauthorized
 from raylite.protocol.names import checked_database_name
-from raylite.protocol.operations import GetAccess, GetStatus, Operation
+from raylite.protocol.operations import AdminOperation, GetAccess, GetStatus
 from raylite.protocol.patterns import is_glob_pattern
 from raylite.protocol.regions import Regions
 from raylite.protocol.tokens import Grant, Rule, Scope
@@ -111,11 +111,11 @@ class System:
             return self.send(GetStatus(database=database_id))
         return None
 
-    def send(self, operation: Operation[ResultT]) -> ResultT:
+    def send(self, operation: AdminOperation[ResultT]) -> ResultT:
         """Perform an operation. This blocks."""
         return background.run(self.admin.send(operation))
 
-    def send_to(self, database: Database, operation: Operation[ResultT]) -> ResultT:
+    def send_to(self, database: Database, operation: AdminOperation[ResultT]) -> ResultT:
         """Perform an operation on the database that a page shows, and never on a later one of the same name."""
         return self.send(replace(operation, database=database.name, database_id=id_of(database)))
 

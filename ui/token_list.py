@@ -58,7 +58,7 @@ class TokenList:
                 )
                 ui.label(note).classes("muted text-xs")
 
-    def _send(self, operation: ops.Operation[ResultT], covered: str = "") -> ResultT:
+    def _send(self, operation: ops.AdminOperation[ResultT], covered: str = "") -> ResultT:
         if self._database:
             return self._system.send_to(self._database, operation)
         covered = covered or self._system.grant.database

@@ -24,6 +24,7 @@ from raylite.protocol.replication import messages as m
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME, primary_actor_name
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.listing import list_every_database
+from raylite.runtime.ports.registry import LookUp, ReadRecoveryPoints, RegistryClient, Wake
 from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy, route_calls_through_host
 from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 
@@ -98,15 +99,16 @@ async def read_positions(
 async def wake_and_read_positions(call: ActorMethodCaller, databases: Positions) -> Positions:
     """Wake databases, have them upload, and return their new positions. Those that have been deleted are left out."""
     found = dict(databases)
+    registry = RegistryClient(call)
 
     async def upload(database_id: str) -> Bookmark | None:
         try:
-            entry: DatabaseEntry = await call(REGISTRY_ACTOR_NAME, "lookup", database_id)
+            entry = await registry.perform(LookUp(database_id))
         except DatabaseNotFound:
             return None
         if entry.database_id != database_id:
             return None
-        entry = await call(REGISTRY_ACTOR_NAME, "wake", entry.name)
+        entry = await registry.perform(Wake(entry.name))
         if (
             entry.database_id != database_id
         ):  # it was renamed or deleted in between, which the retry finds out
@@ -140,7 +142,7 @@ async def _list_entries(call: ActorMethodCaller) -> list[DatabaseEntry]:
     if all(one.last_cold_storage_recovery != UNREAD_RECOVERY_POINT for one in entries):
         return entries
     name = ""
-    while name := await call(REGISTRY_ACTOR_NAME, "read_recovery_points", name, seconds=_UPLOAD_SECONDS):
+    while name := await RegistryClient(call).perform(ReadRecoveryPoints(name), _UPLOAD_SECONDS):
         pass
     return await list_every_database(call)
 

@@ -20,6 +20,14 @@ from raylite.protocol.versions import PROTOCOL, RELEASE
 
 _VERSION_STRING_TEMPLATE: Final = "raylite {} (protocol {})"
 RAYLITE_VERSION_STRING: Final = _VERSION_STRING_TEMPLATE.format(RELEASE, PROTOCOL)
+_FORMER_REGISTRY_METHODS: Final = (
+    "add_api_token", "administer", "create_fork", "drain_status", "expand_followers_to_more_nodes",
+    "get_or_create_database", "keep_gateways", "kept_gateways", "list_database_page", "list_database_page_by_id",
+    "locate_host_of_actor", "locate_hosts_of_actors", "location_status", "lookup", "overview", "read_usage", "recover",
+    "repair_followers", "report_primary_missing", "start_node_drain", "start_replica_in_region", "token_changes",
+    "tokens", "undo_node_drain", "wake",
+)  # fmt: skip
+"""What programs of releases up to 0.6.0 call. Without these names they would get an `AttributeError`, not a refusal."""
 
 
 def check_cluster_version(found: str) -> None:
@@ -111,5 +119,7 @@ def make_version_checking_actor_class(service: type) -> type:
         return forward
 
     names = [name for name, _ in inspect.getmembers(service, inspect.iscoroutinefunction)]
+    if "perform" in names:
+        names += _FORMER_REGISTRY_METHODS
     methods = {name: forwarding(name) for name in names if not name.startswith("_")}
     return type(service.__name__, (), {"__init__": construct, "__repr__": describe, **methods})

@@ -39,6 +39,7 @@ from raylite.protocol.errors import Error, Unreachable, UnsupportedVersion
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.ports.listing import list_databases
+from raylite.runtime.ports.registry import CollectUsage, RegistryClient
 from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
 
 CLUSTER_JOIN_TIMEOUT_SECONDS: Final = 30
@@ -175,7 +176,7 @@ def _join_cluster_and_upload(cluster: ClusterFile, *, keeps_ray: bool) -> Upload
 
     async def store_usage_and_upload() -> UploadReport:
         with contextlib.suppress(Error):
-            await ray_calls.call(REGISTRY_ACTOR_NAME, "collect_usage")
+            await RegistryClient(ray_calls.call).perform(CollectUsage())
         if not plan.settings.cold:
             return UploadReport(UploadOutcome.COLD_STORAGE_OFF)
         return await upload_awake_databases(

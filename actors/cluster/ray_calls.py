@@ -24,7 +24,7 @@ from raylite.protocol.system import RAY_NAMESPACE, REGISTRY_ACTOR_NAME
 from raylite.protocol.versions import PROTOCOL
 from raylite.runtime.platform.executor import DaemonThreadPoolExecutor, run_in_daemon_thread
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name
+from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON, actor_display_name, request_display_name
 from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
@@ -63,9 +63,8 @@ async def call_top_level_actor(
         reason = f"the actor is not running or cannot be reached ({type(error).__name__})"
         raise Unreachable(actor_display_name(actor), reason) from error
     except TimeoutError as error:
-        raise Unreachable(
-            actor_display_name(actor), f"no response to the {method!r} request within {seconds:g} s"
-        ) from error
+        reason = f"no response to the {request_display_name(method, arguments)} request within {seconds:g} s"
+        raise Unreachable(actor_display_name(actor), reason) from error
     except RayError as error:
         raise to_raylite_error(error, actor) from error
 

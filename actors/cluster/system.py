@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -44,12 +44,12 @@ from raylite.protocol import limits
 from raylite.protocol.config import config_with_overrides, lease_seconds_above_default
 from raylite.protocol.errors import NotAllowed, Unavailable, Unreachable, UnsupportedVersion
 from raylite.protocol.head import GCS_RECONNECT_TIMEOUT_ENV_VAR
+from raylite.protocol.operations import Operation
 from raylite.protocol.quorum import Member, Members, majority
 from raylite.protocol.rebuilt import RecoveryReport
 from raylite.protocol.regions import DEFAULT_SIMULATED_REGIONS, Regions
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import (
-    REGISTRY_ACTOR_NAME,
     FollowerLocation,
     Node,
     RegistryStartArguments,
@@ -59,8 +59,16 @@ from raylite.protocol.system import (
 from raylite.protocol.versions import PROTOCOL
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.client import DEFAULT_RAY_NODE, RayNodeOptions
+from raylite.runtime.ports.registry import (
+    GetRecoveryReport,
+    ReadRecoveryPoints,
+    RegistryClient,
+    WaitUntilReady,
+)
 from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 from raylite.runtime.stream.handshake import derive_auth_key
+
+ResultT = TypeVar("ResultT")
 
 STORAGE_NODE_WAIT_SECONDS = 120.0
 _CHECK_NODES_ADVICE = "Check that every node is running and can write to its data directory, then try again."
@@ -468,7 +476,8 @@ def _start_registry_and_wait(plan: RegistryStartArguments, retry_seconds: float)
         # A restarted actor has a new handle.
         registry = launch.start_registry(plan, ray_calls.call_top_level_actor)
         try:
-            ray_actors.wait_for_results([registry.ready.remote(protocol=PROTOCOL)], "the registry")
+            ready = registry.perform.remote(WaitUntilReady(), protocol=PROTOCOL)
+            ray_actors.wait_for_results([ready], "the registry")
         except Unreachable:
             if time.monotonic() >= end:
                 raise
@@ -524,17 +533,16 @@ def fetch_recovery_report(
     Return the report, and the ids of the databases that have objects in cold storage but no entry in the catalogue.
     """
 
-    async def ask(method: str, *arguments: object) -> Any:
+    async def ask(operation: Operation[ResultT]) -> ResultT:
         seconds = limits.PROCESS_START_TIMEOUT_SECONDS
-        call = partial(ray_calls.call, REGISTRY_ACTOR_NAME, method, *arguments, seconds=seconds)
-        return await retry(call, {Unavailable: seconds})
+        registry = RegistryClient(ray_calls.call)
+        return await retry(lambda: registry.perform(operation, seconds), {Unavailable: seconds})
 
     async def read_all() -> RecoveryReport:
         name = ""
-        while name := await ask("read_recovery_points", name):
+        while name := await ask(ReadRecoveryPoints(name)):
             on_progress(name)
-        report: RecoveryReport = await ask("recovered")
-        return report
+        return await ask(GetRecoveryReport())
 
     found = asyncio.run(read_all())
     return found, [

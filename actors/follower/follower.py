@@ -51,6 +51,7 @@ from raylite.runtime.platform.machine import boottime, describe_exception
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.cluster import ActorEnvironment
+from raylite.runtime.ports.registry import FindFormerMemberships
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection, DeferredReply
 from raylite.runtime.stream.handshake import Endpoint
@@ -384,8 +385,8 @@ class Follower(ActorService):
                 break
             asked = leaderless[start : start + limits.DATABASES_PER_MEMBERSHIP_CHECK]
             try:
-                registry = self.environment.actor_client.registry_proxy_for_actors()
-                for database in await registry.find_former_memberships(self.name, asked):
+                registry = self.environment.actor_client.registry
+                for database in await registry.perform(FindFormerMemberships(self.name, tuple(asked))):
                     history = await asyncio.to_thread(self._read_cold_storage_log_history, database)
                     if logs.is_leaderless(database, boottime(), seconds):
                         logs.drop_obsolete_log(database, history)

@@ -60,16 +60,16 @@ from raylite.runtime.ports.actors import (
     HostActorMethods,
     PrimaryMethods,
     QueryServerMethods,
-    RegistryMethods,
-    RegistryMethodsForActors,
     RoutingActorMethods,
 )
 from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.registry import CollectUsage, RegistryClient, RegistryPort, WaitUntilReady
 from raylite.runtime.ports.rpc import (
     ACTOR_NOT_RUNNING_REASON,
     actor_display_name,
     make_actor_proxy,
+    request_display_name,
     route_calls_through_host,
 )
 from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
@@ -156,8 +156,8 @@ class LocalSystem:
             REGISTRY_ACTOR_NAME,
             lambda environment: Registry(config, settings, environment, cluster, sites, record.rebuilt),
         )
-        await self.call_top_level_actor(
-            REGISTRY_ACTOR_NAME, "ready", seconds=limits.ACTOR_START_TIMEOUT_SECONDS
+        await RegistryClient(self.call_top_level_actor).perform(
+            WaitUntilReady(), limits.ACTOR_START_TIMEOUT_SECONDS
         )
         return settings
 
@@ -268,9 +268,10 @@ class LocalSystem:
                     return await work
                 return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
         except TimeoutError:
-            raise Unreachable(
-                actor_display_name(actor), f"no response to the {method!r} request within {seconds:g} s"
-            ) from None
+            reason = (
+                f"no response to the {request_display_name(method, arguments)} request within {seconds:g} s"
+            )
+            raise Unreachable(actor_display_name(actor), reason) from None
 
     async def _invoke_actor_method(self, actor: str, method: str, arguments: Sequence[object]) -> Any:
         service = self._actors_by_name.get(actor)
@@ -283,7 +284,7 @@ class LocalSystem:
         except Exception as error:
             raise Unreachable(
                 actor_display_name(actor),
-                f"the {method!r} request failed with {type(error).__name__}: {error}",
+                f"the {request_display_name(method, arguments)} request failed with {type(error).__name__}: {error}",
             ) from error
 
     async def stop(self) -> None:
@@ -295,7 +296,7 @@ class LocalSystem:
         self._restart_scheduler.cancel_all()
         if self.is_actor_running(REGISTRY_ACTOR_NAME):
             with contextlib.suppress(Error):
-                await self.call_top_level_actor(REGISTRY_ACTOR_NAME, "collect_usage")
+                await RegistryClient(self.call_top_level_actor).perform(CollectUsage())
         for name in [
             REGISTRY_ACTOR_NAME,
             *self.primary_and_replica_names,
@@ -473,11 +474,10 @@ if TYPE_CHECKING:  # calls by name rely on each actor class implementing its int
     def _interfaces(
         registry: Registry, primary: Primary, host: Host, routing: Routing
     ) -> tuple[
-        RegistryMethods,
-        RegistryMethodsForActors,
+        RegistryPort,
         PrimaryMethods,
         HostActorMethods,
         RoutingActorMethods,
         QueryServerMethods,
     ]:
-        return registry, registry, primary, host, routing, host
+        return registry, primary, host, routing, host

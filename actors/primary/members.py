@@ -23,7 +23,12 @@ from raylite.protocol.quorum import Member, Members
 from raylite.protocol.replication import messages as m
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.tasks import wait_for_event
-from raylite.runtime.ports.actors import RegistryMethodsForActors
+from raylite.runtime.ports.registry import (
+    ChooseReplacementFollower,
+    GetMembership,
+    RecordMembership,
+    RegistryPort,
+)
 from raylite.runtime.stream.codec import WireMessage
 
 _NO_SPARE_FOLLOWER_MESSAGE: Final = "no spare follower is available"
@@ -70,7 +75,7 @@ class FollowerReplacer:
     def __init__(
         self,
         replicator: Replicator,
-        registrar: RegistryMethodsForActors,
+        registrar: RegistryPort,
         send_request: RequestSender,
         registered: Members | None = None,
     ) -> None:
@@ -159,7 +164,7 @@ class FollowerReplacer:
     async def report_membership(self, leader: Leader) -> None:
         """Tell the registry the membership, unless it knows it."""
         if self._membership_known_to_registry != (members := leader.members):
-            await self._registry.record_raft_membership(leader.database_id, members)
+            await self._registry.perform(RecordMembership(leader.database_id, members))
             self._membership_known_to_registry = members
 
     async def _replace_follower_if_needed(self, leader: Leader) -> None:
@@ -220,9 +225,9 @@ class FollowerReplacer:
         return ""
 
     async def _choose_replacement_follower(self, leader: Leader, outgoing: Member) -> str:
-        stay = [one.follower for one in leader.members.current if one != outgoing]
-        response = await self._registry.choose_replacement_follower(
-            leader.database_id, stay, (outgoing.follower, *self._failed_candidates)
+        stay = tuple(one.follower for one in leader.members.current if one != outgoing)
+        response = await self._registry.perform(
+            ChooseReplacementFollower(leader.database_id, stay, (outgoing.follower, *self._failed_candidates))
         )
         if not response:
             self._failed_candidates.clear()
@@ -241,7 +246,7 @@ class RaftMembershipDiscovery:
     """
 
     def __init__(
-        self, takeover: PrimaryTakeover, registrar: RegistryMethodsForActors, send_request: RequestSender
+        self, takeover: PrimaryTakeover, registrar: RegistryPort, send_request: RequestSender
     ) -> None:
         self._takeover = takeover
         self._registry = registrar
@@ -269,7 +274,7 @@ class RaftMembershipDiscovery:
         known: tuple[Member, ...] = self._takeover.members.all_members
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.MEMBERSHIP_LOOKUP_DELAY_SECONDS):
-                registered = await self._registry.recorded_raft_membership(self._takeover.database_id)
+                registered = await self._registry.perform(GetMembership(self._takeover.database_id))
                 known += registered.all_members if registered else ()
         return {one.follower for one in known}
 

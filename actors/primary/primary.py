@@ -97,8 +97,8 @@ from raylite.protocol.unreadable import Unreadable
 from raylite.runtime.platform import log, operations
 from raylite.runtime.platform.machine import boottime, token_hex, wall_seconds, wall_us
 from raylite.runtime.platform.shutdown import RunOnceShutdown
-from raylite.runtime.ports.actors import RegistryMethodsForActors
 from raylite.runtime.ports.cluster import ActorEnvironment
+from raylite.runtime.ports.registry import GetLimits, RegistryPort
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection
 from raylite.runtime.stream.group import LocalActorConnectionContext
@@ -446,12 +446,12 @@ class Primary(ActorService):
             request, self._startup_gate, self.replicator, self._dispatcher.writer, self._generation
         )
 
-    def registry_client(self) -> RegistryMethodsForActors:
+    def registry_client(self) -> RegistryPort:
         """Return the client through which this primary calls the registry.
 
         The primary of the registry's own database overrides this, because it runs inside the registry.
         """
-        return self.environment.actor_client.registry_proxy_for_actors()
+        return self.environment.actor_client.registry
 
     # Limits
 
@@ -479,9 +479,9 @@ class Primary(ActorService):
         seconds = limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         database_id = self.config.database_id
         while True:
-            registry = self.environment.actor_client.registry_proxy_for_actors(seconds)
+            registry = self.environment.actor_client.registry
             try:
-                await self.set_limits(database_id, await registry.current_limits(database_id))
+                await self.set_limits(database_id, await registry.perform(GetLimits(database_id), seconds))
                 self._limits_problem = ""
                 return
             except Error as error:

@@ -8,8 +8,12 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Final
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.catalogue.gate import CatalogueGate
+from raylite.actors.registry.catalogue.primary import CataloguePrimary
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
+from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.repair.audit import FollowerLogAudit, find_missing_logs, member_follower_names
 from raylite.policies.placement.followers import (
     assign_follower_actors_to_nodes,
@@ -22,7 +26,7 @@ from raylite.policies.placement.location import sites_in
 from raylite.policies.placement.storage_nodes import nodes_eligible_for_followers
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import Error, Unavailable
+from raylite.protocol.errors import Error, Unavailable, Unreachable
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.regions import Regions
 from raylite.protocol.replication import messages as m
@@ -31,6 +35,7 @@ from raylite.protocol.system import REGISTRY_ACTOR_NAME, FollowerLocation
 from raylite.protocol.wording import count_with_noun
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.tasks import wait_for_event
+from raylite.runtime.ports.registry import GetOverview
 from raylite.runtime.stream.connection import Connection
 
 MAX_DATABASES_PROBED_PER_OVERVIEW: Final = 100
@@ -49,22 +54,29 @@ ConnectToFollower = Callable[[str], Awaitable[Connection]]
 class ClusterOverviewBuilder:
     """Builds the overview of the actors that should run and of how many nodes may be lost.
 
-    The time that this takes does not depend on the number of databases.
+    The time that this takes does not depend on the number of databases. Each of `amendments` adds what another part of
+    the registry knows.
     """
 
     def __init__(
         self,
+        primary: CataloguePrimary,
+        gate: CatalogueGate,
         databases: DatabaseEntryStore,
-        surveyor: FollowerNodeMonitor,
+        node_monitor: FollowerNodeMonitor,
+        hosts: HostPool,
         followers: FollowerClient,
         audit: FollowerLogAudit,
-        dial: ConnectToFollower,
+        amendments: Sequence[Callable[[SystemOverview], SystemOverview]],
     ) -> None:
+        self._catalogue_primary = primary
+        self._gate = gate
         self._databases = databases
-        self._node_monitor = surveyor
+        self._node_monitor = node_monitor
+        self._hosts = hosts
         self._follower_client = followers
         self._log_audit = audit
-        self._connect_to_follower = dial
+        self._amendments = amendments
         self._to_probe: Sequence[DatabaseEntry] = ()
         self._database_count = 0
         self._region_sets: Sequence[tuple[str, ...]] = ()
@@ -98,14 +110,23 @@ class ClusterOverviewBuilder:
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
         return ""
 
-    async def build(
-        self, registry_id: str, members: Members, hosts: Sequence[str], *, has_quorum: bool
-    ) -> SystemOverview:
-        """Return the actors that should run, and the number of node failures that the system tolerates.
+    @handles(
+        GetOverview, Needs.NOTHING
+    )  # without the catalogue, the caller wants to know which actors are down
+    async def get_overview(self, _: GetOverview) -> SystemOverview:
+        if has_quorum := self._catalogue_primary.has_quorum():
+            try:
+                await self._gate.ensure(Needs.OPEN_CATALOGUE)
+            except Unreachable:
+                has_quorum = False
+        overview = await self._build(has_quorum=has_quorum)
+        for amend in self._amendments:
+            overview = amend(overview)
+        return overview
 
-        `registry_id`, `members` and `has_quorum` describe the catalogue's own database. Without a quorum, the
-        entries that were last read are used, so that the caller can still see which actors are down.
-        """
+    async def _build(self, *, has_quorum: bool) -> SystemOverview:
+        """Without a quorum of the catalogue, use the entries that were last read."""
+        members, hosts = self._catalogue_primary.members, self._hosts.hosts_in_use
         present = await self._node_monitor.followers_on_live_nodes()
         catalogue = self._databases.catalogue
         awake = self._databases.awake_databases
@@ -129,7 +150,9 @@ class ClusterOverviewBuilder:
         )
         asleep = [one for one in entries if one.is_hibernating]
         found, missing, responding = await asyncio.gather(
-            find_followers_holding_logs(self._connect_to_follower, running | {registry_id: members}),
+            find_followers_holding_logs(
+                self._follower_client.dial, running | {catalogue.database_id: members}
+            ),
             find_missing_logs(self._follower_client.send_request, asleep),
             self._follower_client.find_responsive_followers(
                 [site.follower for site in present] if audited else ()

@@ -44,6 +44,7 @@ from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime, token_hex
 from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.ports.cluster import ActorEnvironment, Cluster
+from raylite.runtime.ports.registry import FinishChanges, GetClusterView, PublishRoutingTable, RegistryClient
 from raylite.runtime.ports.rpc import actor_display_name
 from raylite.runtime.ports.standby import NOTICE_POLL_SECONDS, StandbyNotice
 from raylite.runtime.stream.handshake import Endpoint
@@ -134,15 +135,19 @@ class Standby(ActorService):
     async def view_while_serving(self) -> ClusterView | None:
         """Return the view of the registry that runs here, which may still be opening. Return None without one."""
         registry = self._guests.get(REGISTRY_ACTOR_NAME)
-        return (await registry.cluster_view() or self._view) if isinstance(registry, Registry) else None
+        if not isinstance(registry, Registry):
+            return None
+        view, _ = await registry.perform(GetClusterView())
+        return view or self._view
 
     async def hand_back(self) -> ClusterView | None:
         """Release the catalogue to a registry actor that has just started. Return the previous registry's view."""
         self._responded_at[REGISTRY_ACTOR_NAME] = boottime()
         registry = self._guests.get(REGISTRY_ACTOR_NAME)
         if isinstance(registry, Registry):
-            await registry.finish_changes()
-            self._view = await registry.cluster_view() or self._view
+            await registry.perform(FinishChanges())
+            view, _ = await registry.perform(GetClusterView())
+            self._view = view or self._view
             self._release_registry.set()
             await self._registry_released.wait()
         return self._view
@@ -151,12 +156,12 @@ class Standby(ActorService):
 
     async def _poll_registry(self) -> None:
         """On Ray, these calls also restart a registry that is dead or hangs."""
-        registry = self._cluster.actor_proxy(
-            Registry, REGISTRY_ACTOR_NAME, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
-        )
+        registry = RegistryClient(
+            self.environment.actor_client.call_top_level_actor
+        )  # never the one that runs here
         while True:
             with contextlib.suppress(Error):
-                view, report = await registry.view_and_health()
+                view, report = await registry.perform(GetClusterView())
                 self._view = view or self._view
                 self._responded_at[REGISTRY_ACTOR_NAME] = boottime()
                 is_better = REGISTRY_ACTOR_NAME not in self._guests and await self._would_do_better(report)
@@ -339,8 +344,8 @@ class Standby(ActorService):
     async def _request_routing_table(self) -> None:
         await asyncio.sleep(_TABLE_REQUEST_SECONDS)  # the registry first learns where to send it
         with contextlib.suppress(Error):
-            await self.environment.actor_client.call(
-                REGISTRY_ACTOR_NAME, "publish_routing_table", seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+            await self.environment.actor_client.registry.perform(
+                PublishRoutingTable(), limits.LIVENESS_CHECK_TIMEOUT_SECONDS
             )
 
     def _add_guest(self, actor: str, guest: Registry | Routing) -> None:

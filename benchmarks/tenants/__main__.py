@@ -21,6 +21,7 @@ import raylite
 from benchmarks.record import Recorder
 from benchmarks.tenants import faults
 from benchmarks.tenants.fleet import (
+    TIMEOUT_SECONDS,
     first_write,
     for_each,
     memory_mb,
@@ -33,6 +34,7 @@ from raylite.actors.cluster import ray_calls
 from raylite.client.admin.primaries import fetch_actor_statuses
 from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.router.background import background
+from raylite.runtime.ports.registry import GetOverview, ListEntries
 
 PAGE = 100
 SETTLE_SECONDS = 15.0
@@ -54,11 +56,15 @@ async def operator_ms() -> dict[str, float]:
     """Time the requests of `raylite status` and of the first page of `raylite list`."""
 
     async def status() -> None:
-        await fetch_actor_statuses((await registry.overview()).actors, ray_calls.call)
+        await fetch_actor_statuses(
+            (await registry.perform(GetOverview(), TIMEOUT_SECONDS)).actors, ray_calls.call
+        )
 
     return {
         "status": median([await timed_ms(status()) for _ in range(9)]),
-        "list": median([await timed_ms(registry.list_database_page("", "", PAGE)) for _ in range(9)]),
+        "list": median(
+            [await timed_ms(registry.perform(ListEntries("", "", PAGE), TIMEOUT_SECONDS)) for _ in range(9)]
+        ),
     }
 
 

@@ -17,6 +17,7 @@ import raylite
 from benchmarks.tenants.fleet import PATTERN, TIMEOUT_SECONDS, for_each, query, registry, timed_ms
 from raylite.actors.cluster import ray_calls
 from raylite.actors.host.host import Host
+from raylite.runtime.ports.registry import ListEntries
 from raylite.runtime.ports.rpc import make_actor_proxy
 
 IN_USE = 4
@@ -28,7 +29,7 @@ INSERT = "INSERT INTO t VALUES (1)"
 async def fullest_host(count: int) -> tuple[str, list[str]]:
     """Return the host with the most primaries among the first tenants, and the names of their databases."""
     names: defaultdict[str, list[str]] = defaultdict(list)
-    for entry in (await registry.list_database_page(PATTERN, "", count)).entries:
+    for entry in (await registry.perform(ListEntries(PATTERN, "", count), TIMEOUT_SECONDS)).entries:
         if host_actor := entry.route.primary.host_actor:
             names[host_actor].append(entry.name)
     return max(names.items(), key=lambda pair: len(pair[1]))

@@ -12,16 +12,14 @@ from typing import TypeVar
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.actors.registry.registry import Registry
 from raylite.cli.lifecycle.cluster import descendant_pids
-from raylite.protocol.system import REGISTRY_ACTOR_NAME
-from raylite.runtime.ports.rpc import make_actor_proxy
+from raylite.runtime.ports.registry import RegistryClient
 
 T = TypeVar("T")
 
 PATTERN = "tenant-*"
 TIMEOUT_SECONDS = 120.0
-registry = make_actor_proxy(Registry, ray_calls.call, REGISTRY_ACTOR_NAME, TIMEOUT_SECONDS)
+registry = RegistryClient(ray_calls.call)
 
 
 def name_of(number: int) -> str:

@@ -36,13 +36,13 @@ from raylite.protocol.jurisdictions import (
 )
 from raylite.protocol.system import (
     REGION_OF_UNLABELLED_NODES,
-    REGISTRY_ACTOR_NAME,
     REGISTRY_DATABASE_NAME,
     retention_days_to_seconds,
 )
 from raylite.router.background import background
 from raylite.runtime.platform.machine import boottime, wall_seconds
 from raylite.runtime.platform.paths import data_directory
+from raylite.runtime.ports.registry import RecordBackup, RegistryClient
 
 _OUTDATED_WARNING = (
     "it failed in that backup or had been erased, and has the state of an earlier one. "
@@ -120,7 +120,7 @@ def back_up(
             )
         else:
             background.run(
-                ray_calls.call(REGISTRY_ACTOR_NAME, "record_backup", jurisdiction, boottime() - began)
+                RegistryClient(ray_calls.call).perform(RecordBackup(jurisdiction, boottime() - began))
             )
             if kept_seconds:
                 report_progress("deleting expired history", 0, 0, 0)

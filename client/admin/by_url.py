@@ -66,20 +66,18 @@ class GatewayAdmin:
     async def open(self, name: str, database_id: str) -> tuple[GatewayRouter, Self]:
         return GatewayRouter(self._gateway, name, database_id, self._region, self._config), self
 
-    async def send(self, operation: ops.Operation[ResultT]) -> ResultT:
+    async def send(self, operation: ops.AdminOperation[ResultT]) -> ResultT:
         if operation.rule.on_database or operation.database:
             check_may_name_database(operation.database)
         await self._gateway.check_protocol()
         return cast("ResultT", await self._perform(operation))
 
-    async def _perform(self, operation: ops.Operation[Any]) -> object:  # noqa: PLR0912 - one case each
+    async def _perform(self, operation: ops.AdminOperation[Any]) -> object:  # noqa: PLR0912 - one case each
         """Translate the operations that have their own endpoints. The JSON of all others follows from their classes."""
         call = partial(self._call, operation)
         match operation:
             case ops.CreateDatabase():
                 return await self._create(operation)
-            case ops.Fork():
-                return await call(ops.Forked, {}, operation.arguments())
             case ops.ListDatabases():
                 return await self._list(operation)
             case ops.ListUsage():
@@ -117,7 +115,11 @@ class GatewayAdmin:
         return await call(kind, query, body)
 
     async def _call(
-        self, operation: ops.Operation[Any], kind: type[ResultT], query: dict[str, Any], body: object = None
+        self,
+        operation: ops.AdminOperation[Any],
+        kind: type[ResultT],
+        query: dict[str, Any],
+        body: object = None,
     ) -> ResultT:
         method, _, path = operation.route.partition(" ")
         if operation.database_id:  # the path has the name, because a custom authorizer may know only names

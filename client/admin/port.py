@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol, TypeVar
 
-from raylite.protocol.operations import Operation
+from raylite.protocol.operations import AdminOperation
 from raylite.router.query.router import Router
 
 ResultT = TypeVar("ResultT")
@@ -13,7 +13,7 @@ ResultT = TypeVar("ResultT")
 class Admin(Protocol):
     """Sends administrative operations to one system, and retries those whose `effect` permits it."""
 
-    async def send(self, operation: Operation[ResultT]) -> ResultT:
+    async def send(self, operation: AdminOperation[ResultT]) -> ResultT:
         """Perform an operation, and return its result.
 
         Raises:

@@ -1,27 +1,106 @@
-"""The administrative calls to a database's primary."""
+"""Handles the operations that a database's primary performs."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
+from raylite.client.admin.registry_calls import ask_registry, change_catalogue, look_up
 from raylite.client.runtime import Runtime
 from raylite.protocol import limits
-from raylite.protocol.catalogue import Fork
-from raylite.protocol.errors import Error, NoQuorum, NotPrimary, OutcomeUnknown, Unreachable
+from raylite.protocol import operations as ops
+from raylite.protocol.errors import (
+    DatabaseExists,
+    DatabaseNotFound,
+    Error,
+    NoQuorum,
+    NotPrimary,
+    OutcomeUnknown,
+    Unreachable,
+)
 from raylite.protocol.errors.unavailable import is_cold_storage_error
 from raylite.protocol.features.undo import CommitPage, Difference, Undone
+from raylite.protocol.names import format_database_uuid
 from raylite.protocol.query import IDEMPOTENCY_KEY_BYTES
 from raylite.protocol.status import ActorStatus, Restored, TimeSpan, Verified, with_zero_lag_if_caught_up
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.actors import CommonActorMethods, PrimaryMethods
+from raylite.runtime.ports.registry import LookUp, RecordFork
 from raylite.runtime.ports.rpc import ActorMethodCaller, is_actor_not_running_error, make_actor_proxy
 
 ResultT = TypeVar("ResultT")
+
+
+async def get_bookmark(runtime: Runtime, operation: ops.GetBookmark) -> str:
+    """Return the bookmark of the last write at or before a time."""
+    caller = await PrimaryCaller.of(runtime, operation)
+    return await caller.call(lambda primary: primary.bookmark_at_time(caller.database_id, operation.time_us))
+
+
+async def get_span(runtime: Runtime, operation: ops.GetSpan) -> TimeSpan:
+    """Return the range of history that is available for time travel."""
+    return await (await PrimaryCaller.of(runtime, operation)).span()
+
+
+async def verify(runtime: Runtime, operation: ops.Verify) -> Verified:
+    """Compare the live database with one that is rebuilt from cold storage."""
+    caller = await PrimaryCaller.of(runtime, operation)
+    return await caller.call_long(lambda primary: primary.verify_cold_storage_restore(caller.database_id))
+
+
+async def list_commits(runtime: Runtime, operation: ops.ListCommits) -> CommitPage:
+    """Return the newest commits in a range of the history."""
+    caller = await PrimaryCaller.of(runtime, operation)
+    arguments = caller.database_id, operation.since, operation.since_us, operation.until, operation.limit
+    return await caller.call(lambda primary: primary.list_commits(*arguments))
+
+
+async def diff(runtime: Runtime, operation: ops.Diff) -> Difference:
+    """Compare the states at two bookmarks."""
+    caller = await PrimaryCaller.of(runtime, operation)
+    arguments = caller.database_id, operation.start, operation.end, operation.rows
+    return await caller.call_long(lambda primary: primary.diff(*arguments))
+
+
+async def undo(runtime: Runtime, operation: ops.Undo) -> Undone:
+    """Reverse the changes between two bookmarks, at most once."""
+    caller = await PrimaryCaller.of(runtime, operation)
+    arguments = caller.database_id, operation.start, operation.end, operation.exclude, operation.rows
+    if operation.dry_run:
+        return await caller.call_long(lambda primary: primary.undo(*arguments, True, b"", ""))
+    return await caller.write_once(
+        "undo", lambda primary, key, since: primary.undo(*arguments, False, key, since)
+    )
+
+
+async def restore(runtime: Runtime, operation: ops.Restore) -> Restored:
+    """Restore the database to a bookmark, at most once."""
+    caller = await PrimaryCaller.of(runtime, operation)
+    arguments = caller.database_id, operation.bookmark
+    return await caller.write_once(
+        "restore", lambda primary, key, since: primary.restore(*arguments, key, since)
+    )
+
+
+async def fork(runtime: Runtime, operation: ops.Fork) -> ops.Forked:
+    """The primary makes the copy, and the registry then records its name. A copy without a name is removed later."""
+    name = operation.name
+    with suppress(DatabaseNotFound):
+        await ask_registry(runtime, LookUp(name))
+        raise DatabaseExists(name)
+    parent = await PrimaryCaller.of(runtime, operation)
+    fork_id, origin = await parent.call(lambda primary: primary.fork(parent.database_id, operation.bookmark))
+    record = RecordFork(name, parent.database_id, fork_id, origin, operation.placement, operation.limits)
+    entry = await change_catalogue(runtime, record, name)
+    with suppress(Error):  # the fork exists, and its first query reports any problem
+        await wait_while_downloading(runtime.actor_client.call, entry.route.primary.actor)
+    runtime.routing_table_watcher.cache_route_from_registry(entry)
+    return ops.Forked(name, format_database_uuid(entry.database_id), entry.limits.values)
 
 
 class PrimaryCaller:
@@ -33,52 +112,25 @@ class PrimaryCaller:
     def __init__(self, runtime: Runtime, name: str, database_id: str) -> None:
         self._runtime = runtime
         self._name = name
-        self._id = database_id
-        self._long_seconds = runtime.settings.config.max_query_seconds
+        self.database_id = database_id
 
-    async def bookmark_at_time(self, time_us: int) -> str:
-        """Return the bookmark of the last write at or before a Unix time in microseconds."""
-        return await self._call(lambda primary: primary.bookmark_at_time(self._id, time_us))
+    @classmethod
+    async def of(cls, runtime: Runtime, operation: ops.AdminOperation[Any]) -> Self:
+        """Return the caller for an operation's database. A handle knows its id, and so needs no registry."""
+        if operation.database_id:
+            return cls(runtime, operation.database, operation.database_id)
+        entry = await look_up(runtime, operation)
+        return cls(runtime, entry.name, entry.database_id)
 
     async def span(self) -> TimeSpan:
         """Return the range of history that is available for time travel."""
-        return await self._call(lambda primary: primary.time_travel_span(self._id))
+        return await self.call(lambda primary: primary.time_travel_span(self.database_id))
 
-    async def verify(self) -> Verified:
-        """Compare the live database with one that is rebuilt from cold storage."""
-        return await self._call(
-            lambda primary: primary.verify_cold_storage_restore(self._id), self._long_seconds
-        )
+    async def call_long(self, request: Callable[[PrimaryMethods], Awaitable[ResultT]]) -> ResultT:
+        """Make a call that may take as long as the longest query."""
+        return await self.call(request, self._runtime.settings.config.max_query_seconds)
 
-    async def fork(self, bookmark: str) -> tuple[str, Fork]:
-        """Copy a state to cold storage. Return the copy's id and origin."""
-        return await self._call(lambda primary: primary.fork(self._id, bookmark))
-
-    async def commits(self, since: str, since_us: int, until: str, limit: int) -> CommitPage:
-        """Return the newest commits in a range of the history."""
-        return await self._call(lambda primary: primary.list_commits(self._id, since, since_us, until, limit))
-
-    async def diff(self, start: str, end: str, rows: int) -> Difference:
-        """Compare the states at two bookmarks."""
-        return await self._call(lambda primary: primary.diff(self._id, start, end, rows), self._long_seconds)
-
-    async def undo(self, start: str, end: str, exclude: tuple[str, ...], rows: int, dry_run: bool) -> Undone:
-        """Reverse the changes between two bookmarks, at most once."""
-
-        def undo(primary: PrimaryMethods, key: bytes, since: str) -> Awaitable[Undone]:
-            return primary.undo(self._id, start, end, exclude, rows, dry_run, key, since)
-
-        if dry_run:
-            return await self._call(lambda primary: undo(primary, b"", ""), self._long_seconds)
-        return await self._write_once("undo", undo)
-
-    async def restore(self, bookmark: str) -> Restored:
-        """Restore the database to a bookmark, at most once."""
-        return await self._write_once(
-            "restore", lambda primary, key, since: primary.restore(self._id, bookmark, key, since)
-        )
-
-    async def _write_once(
+    async def write_once(
         self, noun: str, write: Callable[[PrimaryMethods, bytes, str], Awaitable[ResultT]]
     ) -> ResultT:
         """Call `write` with an idempotency key, and repeat it under that key after a lost response.
@@ -103,13 +155,13 @@ class PrimaryCaller:
                 raise
 
         try:
-            return await self._call(attempt, self._long_seconds)
+            return await self.call_long(attempt)
         except Error as error:
             if doubt:
                 raise OutcomeUnknown(self._name, f"raylite could not confirm the {noun} ({doubt})") from error
             raise
 
-    async def _call(
+    async def call(
         self,
         request: Callable[[PrimaryMethods], Awaitable[ResultT]],
         seconds: float = limits.COLD_FLUSH_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS,

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 from raylite.client.admin.primaries import fetch_actor_statuses
+from raylite.client.admin.registry_calls import look_up
 from raylite.client.runtime import Runtime
 from raylite.policies.routing import Nearest
-from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.operations import ReplicaPositions
+from raylite.protocol.operations import ReplicaPositions, StartReplicas
 from raylite.router.transport.route_cache import build_routing_candidates
+from raylite.runtime.ports.registry import StartReplica
 
 
-async def start_replicas(runtime: Runtime, entry: DatabaseEntry) -> ReplicaPositions:
+async def start_replicas(runtime: Runtime, operation: StartReplicas) -> ReplicaPositions:
     """Wake a database and start its on-demand replicas. Report on the replicas without waiting for them.
 
     A running replica is not enough. Clients avoid it until the routing actor has seen it respond.
     """
+    entry = await look_up(runtime, operation)
     table = runtime.routing_table_watcher
     route = await table.get_route(entry.name)
-    registry = runtime.actor_client.registry_proxy()
     for region in entry.on_demand_regions:
-        await registry.start_replica_in_region(entry.name, region)
+        await runtime.actor_client.registry.perform(StartReplica(entry.name, region))
     record = table.route_records_by_name.get(entry.name)
     regions_by_actor = {
         one.actor: one.region

@@ -11,7 +11,6 @@ from raylite.actors.cluster import gateways, head_status, nodes, ray_calls, rest
 from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.nodes import ActorLocation
 from raylite.actors.host.host import Host
-from raylite.actors.registry.registry import Registry
 from raylite.client.admin.primaries import fetch_actor_statuses
 from raylite.policies.placement.node_report import NodeReport
 from raylite.policies.routing import Nearest
@@ -22,9 +21,10 @@ from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.protocol.head import HeadStatus
 from raylite.protocol.restarts import Restart
 from raylite.protocol.status import ActorStatus, DrainStatus, Survival
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.protocol.system import ROUTING_ACTOR_NAME
 from raylite.router.transport.custom_policy import CustomPolicy
 from raylite.runtime.ports.actors import RoutingActorMethods
+from raylite.runtime.ports.registry import GetOverview, RegistryClient
 from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
 
 
@@ -103,9 +103,7 @@ async def fetch_routing_policy(call: ActorMethodCaller) -> tuple[str, str]:
 
 async def fetch_system_status() -> SystemStatus:
     """Return the status of the system and of all its actors."""
-    overview = await make_actor_proxy(
-        Registry, ray_calls.call, REGISTRY_ACTOR_NAME, limits.ACTOR_START_TIMEOUT_SECONDS
-    ).overview()
+    overview = await RegistryClient(ray_calls.call).perform(GetOverview())
     actors = tuple(dict.fromkeys((*overview.actors, *await gateways.list_gateway_names())))
     statuses, (policy, policy_failure) = await asyncio.gather(
         fetch_actor_statuses(actors, ray_calls.call), fetch_routing_policy(ray_calls.call)

@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import TypeVar
 
-from raylite.client.admin.by_registry import ask_registry
+from raylite.client.admin.registry_calls import ask_registry
 from raylite.client.catalogue import check_is_string, joined_runtime
 from raylite.client.lifecycle import init, uses_in_process_system
 from raylite.client.process import process
 from raylite.policies.placement.draining import resolve_node_id
 from raylite.protocol import limits
 from raylite.protocol.errors import DrainIncomplete, NotAllowed, ParameterError, Unavailable
+from raylite.protocol.operations import Operation
 from raylite.protocol.status import DrainStatus
-from raylite.protocol.system import REGISTRY_ACTOR_NAME
 from raylite.router import backends
 from raylite.router.background import background
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.ports.actors import RegistryMethods
-from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
+from raylite.runtime.ports.registry import GetDrainStatus, RegistryClient, StartDrain, UndoDrain
+from raylite.runtime.ports.rpc import ActorMethodCaller
 
 ResultT = TypeVar("ResultT")
 
@@ -59,7 +59,7 @@ def drain_node(
         raise ParameterError(f"the timeout must be a number of seconds, at least 0, not {timeout!r}")
     node_id = _resolve_node_id(node)
     deadline = boottime() + timeout
-    status = background.run(_ask_registry(lambda registry: registry.start_node_drain(node_id)))
+    status = background.run(_ask_registry(StartDrain(node_id)))
     while True:
         if progress is not None:
             progress(status)
@@ -87,7 +87,7 @@ def undrain_node(node: str) -> None:
         ```
     """
     node_id = _resolve_node_id(node)
-    background.run(_ask_registry(lambda registry: registry.undo_node_drain(node_id)))
+    background.run(_ask_registry(UndoDrain(node_id)))
 
 
 async def poll_drain_status(call: ActorMethodCaller, last: DrainStatus, deadline: float) -> DrainStatus:
@@ -99,9 +99,7 @@ async def poll_drain_status(call: ActorMethodCaller, last: DrainStatus, deadline
     while boottime() < deadline:
         await asyncio.sleep(min(limits.NODE_DRAIN_POLL_INTERVAL_SECONDS, deadline - boottime()))
         try:
-            status = await make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME).drain_status(
-                last.node
-            )
+            status = await RegistryClient(call).perform(GetDrainStatus(last.node))
         except Unavailable as error:  # the registry itself may be moving
             state = f"{last.summary} ({error.summary})"
             continue
@@ -119,5 +117,5 @@ def _resolve_node_id(node: str) -> str:
     return resolve_node_id(node, background.run(backends.load_ray_backend().node_names()))
 
 
-async def _ask_registry(ask: Callable[[RegistryMethods], Awaitable[ResultT]]) -> ResultT:
-    return await ask_registry(await joined_runtime(), ask)
+async def _ask_registry(operation: Operation[ResultT]) -> ResultT:
+    return await ask_registry(await joined_runtime(), operation)

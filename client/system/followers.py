@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from raylite.client.admin.by_registry import ask_registry
+from raylite.client.admin.registry_calls import ask_registry
 from raylite.client.catalogue import joined_runtime
 from raylite.client.process import process
 from raylite.protocol import limits
@@ -16,6 +16,7 @@ from raylite.protocol.system import (
 )
 from raylite.router.background import background
 from raylite.runtime.platform.machine import boottime, token_hex
+from raylite.runtime.ports.registry import ExpandFollowers, RecoverDatabase, RepairFollowers
 
 DatabaseProgressCallback = Callable[[int, int], None]
 """A progress callback. It is called with the number of finished databases and the total."""
@@ -55,10 +56,7 @@ def rebalance_followers_over_nodes(progress: DatabaseProgressCallback | None = N
     database name. Raises the same errors as `replace_follower`, and `NotAllowed` if a needed node cannot read cold
     storage.
     """
-    background.run(
-        process.peers.registry_proxy(limits.ACTOR_START_TIMEOUT_SECONDS).expand_followers_to_more_nodes(),
-        seconds=None,
-    )
+    background.run(process.peers.registry.perform(ExpandFollowers()), seconds=None)
     return _wait_for_repair("", "", progress)
 
 
@@ -67,9 +65,7 @@ def _wait_for_repair(follower: str, other: str, progress: DatabaseProgressCallba
     request_id = token_hex(8)
 
     async def poll() -> FollowerRepairProgress:
-        return await ask_registry(
-            await joined_runtime(), lambda registry: registry.repair_followers(request_id, follower, other)
-        )
+        return await ask_registry(await joined_runtime(), RepairFollowers(request_id, follower, other))
 
     done, advanced_at = 0, boottime()
     while boottime() - advanced_at < limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS:
@@ -108,9 +104,7 @@ def recover_database_without_quorum(name: str, gone: Sequence[str] = ()) -> Rebu
     """
     for one in gone:
         _check_follower_name(one)
-    return background.run(
-        process.peers.registry_proxy(limits.RECOVERY_TIMEOUT_SECONDS).recover(name, tuple(gone)), seconds=None
-    )
+    return background.run(process.peers.registry.perform(RecoverDatabase(name, tuple(gone))), seconds=None)
 
 
 def _check_follower_name(name: str) -> None:

@@ -8,7 +8,8 @@ from raylite.protocol import limits
 from raylite.protocol.errors import NotPrimary, Unavailable, Unreachable
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME, primary_actor_name
 from raylite.runtime.platform.retry import retry
-from raylite.runtime.ports.actors import PrimaryMethods, RegistryMethods
+from raylite.runtime.ports.actors import PrimaryMethods
+from raylite.runtime.ports.registry import GetOverview, RegistryClient, Wake
 from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
 
 
@@ -23,13 +24,13 @@ async def resolve_log_conflicts(call: ActorMethodCaller, name: str, *, take_cold
         take_cold_storage: Supersede a conflicting history in cold storage, instead of only reporting it.
     """
     actor = REGISTRY_ACTOR_NAME if name == REGISTRY_DATABASE_NAME else primary_actor_name(name)
-    registry = make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME)
+    registry = RegistryClient(call)
     primary = make_actor_proxy(PrimaryMethods, call, actor, limits.RECOVERY_TIMEOUT_SECONDS)
     if actor != REGISTRY_ACTOR_NAME:
-        await registry.wake(name)
+        await registry.perform(Wake(name))
     followers: tuple[str, ...] = ()
     with suppress(Unavailable):  # the catalogue itself may be the database that cannot open
-        overview = await registry.overview()
+        overview = await registry.perform(GetOverview(), limits.ACTOR_CALL_TIMEOUT_SECONDS)
         followers = tuple(one for one in overview.actors if one.startswith("follower:"))
 
     # The primary may be restarting.

@@ -32,11 +32,11 @@ from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.errors import DatabaseNotFound, Error, Unauthorized
 from raylite.protocol.errors.name_rules import is_database_id
-from raylite.protocol.operations import ListDatabases, Operation, UndeleteDatabase
+from raylite.protocol.operations import AdminOperation, ListDatabases, UndeleteDatabase
 from raylite.protocol.patterns import intersect_globs, name_matches_glob
 from raylite.protocol.tokens import Rule, Scope
 
-OperationT = TypeVar("OperationT", bound=Operation[Any])
+OperationT = TypeVar("OperationT", bound=AdminOperation[Any])
 
 _READ = Scope.READ
 _WRITE = Scope.WRITE

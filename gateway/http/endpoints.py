@@ -52,7 +52,7 @@ class EndpointRegistry:
         self.router = APIRouter(prefix=API_BASE_PATH)
 
     def add_operation(
-        self, kind: type[ops.Operation[Any]], endpoint: EndpointHandler, result: type[BaseModel]
+        self, kind: type[ops.AdminOperation[Any]], endpoint: EndpointHandler, result: type[BaseModel]
     ) -> None:
         """Register the endpoint of an administrative operation, with the route and the rule that it declares."""
         method, _, path = kind.route.partition(" ")

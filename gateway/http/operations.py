@@ -20,12 +20,12 @@ from raylite.gateway.http.reading import normalize_database_name_or_id
 from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.errors import InvalidName, ParameterError
 from raylite.protocol.operations import (
+    AdminOperation,
     CreateToken,
     GetAccess,
     ListTokens,
-    Operation,
     RevokeToken,
-    all_operations,
+    admin_operations,
 )
 from raylite.protocol.tokens import Rule
 
@@ -36,12 +36,14 @@ _TOKEN_OPERATIONS: Final = (CreateToken, ListTokens, RevokeToken, GetAccess)
 
 def register_operations(endpoints: EndpointRegistry, manager: DatabaseManager) -> None:
     """Register an endpoint for each operation that has a route of raylite's own, except those on tokens."""
-    for kind in all_operations():
+    for kind in admin_operations():
         if kind.route and not kind.is_d1 and kind not in _TOKEN_OPERATIONS:
             endpoints.add_operation(kind, _make_endpoint(kind, manager), Answered[dict[str, Any]])
 
 
-async def send_to_database(manager: DatabaseManager, database: str, operation: Operation[ResultT]) -> ResultT:
+async def send_to_database(
+    manager: DatabaseManager, database: str, operation: AdminOperation[ResultT]
+) -> ResultT:
     """Send an operation to the database whose name or id the request was admitted for."""
     database = normalize_database_name_or_id(database)
     if operation.accepts_deleted:
@@ -52,7 +54,7 @@ async def send_to_database(manager: DatabaseManager, database: str, operation: O
     )
 
 
-def _make_endpoint(kind: type[Operation[Any]], manager: DatabaseManager) -> EndpointHandler:
+def _make_endpoint(kind: type[AdminOperation[Any]], manager: DatabaseManager) -> EndpointHandler:
     async def endpoint(
         request: Request, account: str, database: str = "", body: BaseModel | None = None, **query: Any
     ) -> Response:
@@ -81,7 +83,7 @@ def _make_endpoint(kind: type[Operation[Any]], manager: DatabaseManager) -> Endp
     return endpoint
 
 
-def _signature(kind: type[Operation[Any]]) -> inspect.Signature:
+def _signature(kind: type[AdminOperation[Any]]) -> inspect.Signature:
     """Return the parameters from which FastAPI derives the validation and the OpenAPI document."""
     fields: dict[str, Any] = {
         one.name: (one.type, ... if one.required else one.default)

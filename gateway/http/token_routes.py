@@ -68,7 +68,7 @@ class TokenRoutes:
 
     def register(self, endpoints: EndpointRegistry) -> None:
         def add(
-            kind: type[ops.Operation[Any]],
+            kind: type[ops.AdminOperation[Any]],
             for_all: EndpointHandler,
             for_one: EndpointHandler,
             for_pattern: EndpointHandler,
@@ -256,7 +256,7 @@ class TokenRoutes:
             raise access_denied(request)
         return token.token_id
 
-    async def _send(self, request: Request, operation: ops.Operation[ResultT]) -> ResultT:
+    async def _send(self, request: Request, operation: ops.AdminOperation[ResultT]) -> ResultT:
         self._caller_id(request)
         if "database" in request.path_params:
             result = await send_to_database(self._manager, request.path_params["database"], operation)

@@ -7,7 +7,6 @@ import contextlib
 import hmac
 import time
 from collections import Counter
-from collections.abc import Callable
 from typing import Final, Protocol
 
 from starlette.requests import Request
@@ -21,7 +20,7 @@ from raylite.protocol.errors.name_rules import is_database_id
 from raylite.protocol.patterns import is_glob_pattern, is_token_pattern, name_matches_glob, pattern_contains
 from raylite.protocol.tokens import Scope, Token, TokenCursor, parse_token
 from raylite.runtime.platform.work_queue import WorkQueue
-from raylite.runtime.ports.actors import RegistryMethods
+from raylite.runtime.ports.registry import GetTokenChanges, ListStoredTokens, RegistryPort
 
 _MIN_TOKEN_FETCH_INTERVAL_SECONDS: Final = 0.02
 _POLL_FRACTION: Final = 0.75
@@ -46,14 +45,14 @@ class TokenAuthorizer:
     the error of the refresh.
 
     Args:
-        registry: Returns a proxy of the registry.
+        registry: Has the tokens.
         databases: Finds the databases that requests and tokens name.
         root_token: Any text that has all rights without being stored, or "".
     """
 
     def __init__(
         self,
-        registry: Callable[[], RegistryMethods],
+        registry: RegistryPort,
         databases: DatabaseLookup,
         root_token: str = "",
     ) -> None:
@@ -197,12 +196,12 @@ class TokenAuthorizer:
                 self._refresh_waiters[token_id] = left
 
     async def _fetch_changes(self) -> None:
-        changes = await self._registry().token_changes(self._cursor)
+        changes = await self._registry.perform(GetTokenChanges(self._cursor))
         if changes.changed is None:
             # A change between two pages comes after the cursor, so the next fetch applies it.
             found: dict[str, Token] = {}
             after = ""
-            while page := await self._registry().tokens("", after, limits.TOKENS_PER_PAGE):
+            while page := await self._registry.perform(ListStoredTokens("", after, limits.TOKENS_PER_PAGE)):
                 found |= {token.token_id: token for token, _ in page}
                 after = page[-1][0].name
             self._tokens = found

@@ -11,11 +11,11 @@ from typing import Final
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
 from raylite.protocol.quorum import Members, is_quorum, majority
-from raylite.protocol.system import REGISTRY_ACTOR_NAME
 from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.registry import GetStorageEndpoints
 from raylite.runtime.stream.connection import Connection
 from raylite.runtime.stream.handshake import Endpoint
 
@@ -108,7 +108,7 @@ class ReachWatch:
         return Reach.ISOLATED if followers < majority(limits.FOLLOWERS) else Reach.NO_QUORUM
 
     async def _refresh_nodes(self) -> None:
-        if found := await self._peers.call(REGISTRY_ACTOR_NAME, "storage_endpoints"):
+        if found := await self._peers.registry.perform(GetStorageEndpoints()):
             self._members, nodes = found
             self._nodes = {endpoint.actor: (endpoint, actors) for endpoint, actors in nodes}
 

@@ -12,9 +12,9 @@ from raylite.protocol.errors import Error
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.regions import Regions
 from raylite.protocol.routes import MAX_CACHED_ROUTES_PER_CLIENT, replicas_and_primary
-from raylite.protocol.system import REGISTRY_ACTOR_NAME
 from raylite.router.query.ports import DatabaseRoute
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.registry import RegistryClient, StartReplica
 from raylite.runtime.ports.rpc import ActorMethodCaller
 
 MAX_REPLICA_STARTS_IN_FLIGHT: Final = 16
@@ -54,7 +54,7 @@ class ReplicaStartRequester:
     """
 
     def __init__(self, call: ActorMethodCaller) -> None:
-        self._call = call
+        self._registry = RegistryClient(call)
         self._loop = asyncio.get_running_loop()
         self._next_request_at: BoundedStringKeyCache[float] = BoundedStringKeyCache(
             MAX_CACHED_ROUTES_PER_CLIENT
@@ -87,7 +87,7 @@ class ReplicaStartRequester:
 
     async def _ask_registry_to_start_replica(self, name: str, region: str) -> None:
         with contextlib.suppress(Error):
-            await self._call(REGISTRY_ACTOR_NAME, "start_replica_in_region", name, region)
+            await self._registry.perform(StartReplica(name, region))
 
     async def close(self) -> None:
         """Cancel the requests in flight."""

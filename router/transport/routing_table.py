@@ -33,6 +33,7 @@ from raylite.router.transport.lookup_budget import RegistryLookupBudget
 from raylite.router.transport.route_feed import RouteSubscription
 from raylite.runtime.ports.actors import RoutingActorMethods
 from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.registry import LookUp, Wake
 from raylite.runtime.ports.rpc import make_actor_proxy
 
 PREFER_REGISTRY_ROUTE_SECONDS: Final = 2.0
@@ -47,7 +48,7 @@ MIN_ROUTE_RECHECK_INTERVAL_SECONDS: Final = 1.0
 HIBERNATING_NAME_SECONDS: Final = 1.0
 """How long the id of a hibernating database counts as known. No route change announces its deletion."""
 MAX_REGISTRY_LOOKUPS_IN_FLIGHT: Final = 32
-"""Maximum number of route lookups (`Registry.wake`) that one client has in flight."""
+"""Maximum number of route lookups (`Wake`) that one client has in flight."""
 
 
 class CachedRouteState:
@@ -67,7 +68,7 @@ class CachedRouteState:
         is_confirmed_by_routing_actor: Whether that actor has agreed with the registry's last response.
         registry_responded_at: The time of that response.
         hibernating_id: The database's id if that response said that it hibernates, and it has had no route since.
-        registry_lookup_task: The call of `Registry.wake` in flight.
+        registry_lookup_task: The `Wake` in flight.
         failed_primary: The primary whose failure caused the last lookup, until the database responds.
         next_registry_recheck_at: The earliest time for another such lookup.
         may_skip_backoff_again_at: The earliest time at which another query may retry at once because its
@@ -359,7 +360,7 @@ class RoutingTableWatcher:
     async def _wake_database_and_fetch_route(self, name: str, record: CachedRouteState) -> RouteEntry:
         try:
             async with asyncio.timeout(2 * limits.ACTOR_CALL_TIMEOUT_SECONDS), self._lookup_slots:
-                entry = await self._actor_client.registry_proxy().wake(name)
+                entry = await self._actor_client.registry.perform(Wake(name))
         except TimeoutError:
             raise Unreachable(
                 "the registry", "timed out waiting for the lookups of other databases"
@@ -485,7 +486,7 @@ class RoutingTableWatcher:
         route = None
         try:
             with contextlib.suppress(DatabaseNotFound):
-                entry = await self._actor_client.registry_proxy().lookup(name)
+                entry = await self._actor_client.registry.perform(LookUp(name))
                 route = _route_from_catalog_entry(entry) if entry.name == name else None
         except Error:  # keep using the registry's last response
             record.routing_actor_contradicts_registry = False

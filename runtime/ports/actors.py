@@ -2,39 +2,27 @@
 
 A caller that names one of these interfaces does not import the actor's code. The actor's class documents each method
 in full. `actors/local/system.py` has the type checker confirm that the classes implement the interfaces.
+The registry takes operations instead (`runtime.ports.registry`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
-from raylite.policies.placement.location import ANYWHERE, LocationRequest
-from raylite.protocol.catalogue import DatabaseEntry, Fork, PageOfDatabaseEntries
-from raylite.protocol.database_limits import LimitChanges, VersionedLimits
+from raylite.protocol.catalogue import Fork
 from raylite.protocol.features.undo import CommitPage, Difference, Undone
-from raylite.protocol.features.usage import ReportId, UsageQuery, UsageReport, UsageRows
-from raylite.protocol.gateways import GatewayOptions
+from raylite.protocol.features.usage import ReportId, UsageReport
 from raylite.protocol.hosting import HostedActorBookmarkChanges
-from raylite.protocol.operations import Operation
-from raylite.protocol.quorum import Members
-from raylite.protocol.rebuilt import RebuiltDatabase
 from raylite.protocol.routes import RouteChanges
 from raylite.protocol.status import (
     ActorStatus,
-    DrainStatus,
-    FollowerRepairProgress,
-    LocationStatus,
     QueryInFlight,
     Restored,
-    SystemOverview,
     TimeSpan,
     Verified,
 )
-from raylite.protocol.tokens import Token, TokenChanges, TokenCursor
 from raylite.runtime.stream.handshake import Endpoint
-
-ResultT = TypeVar("ResultT")
 
 
 class CommonActorMethods(Protocol):
@@ -173,145 +161,3 @@ class RoutingActorMethods(Protocol):
 
     async def look_up_actor_endpoint(self, actor: str, /) -> Endpoint:
         """Return the network endpoint at which the named actor listens."""
-
-
-class RegistryMethods(Protocol):
-    """The methods of the registry that clients call."""
-
-    async def lookup(self, name: str, /) -> DatabaseEntry:
-        """Return the database with this id or name."""
-
-    async def list_database_page(
-        self, pattern: str, after: str, limit: int, offset: int = 0, awake: bool = False, /
-    ) -> PageOfDatabaseEntries:
-        """Return up to `limit` databases whose names match a GLOB pattern and sort after the name `after`.
-
-        `offset` skips that many matches, and `awake` leaves out hibernating databases.
-        """
-
-    async def list_database_page_by_id(self, after: str, limit: int, /) -> list[DatabaseEntry]:
-        """Return up to `limit` databases whose ids follow `after`."""
-
-    async def locate_host_of_actor(self, actor: str, /) -> str:
-        """Return the name of the host actor that runs a primary or replica, or "" if none does."""
-
-    async def locate_hosts_of_actors(self, actors: Sequence[str], /) -> list[str]:
-        """Return the name of the host actor that runs each primary or replica, or "" where none does."""
-
-    async def overview(self) -> SystemOverview:
-        """Return the actors that should run, and the number of node failures that the system tolerates."""
-
-    async def administer(self, operation: Operation[ResultT], /) -> ResultT:
-        """Perform an operation that changes the catalogue."""
-
-    async def get_or_create_database(
-        self,
-        name: str,
-        location_hint: str,
-        client_region: str,
-        placement: str = "auto",
-        where: LocationRequest = ANYWHERE,
-        limits: LimitChanges | None = None,
-        /,
-    ) -> DatabaseEntry:
-        """Return the catalogue entry of the named database. First create the database if it does not exist."""
-
-    async def create_fork(
-        self,
-        name: str,
-        parent_id: str,
-        fork_id: str,
-        fork: Fork,
-        placement: str,
-        limits: LimitChanges | None,
-        /,
-    ) -> DatabaseEntry:
-        """Record a fork that its parent's primary has written to cold storage."""
-
-    async def start_replica_in_region(self, name: str, region: str, /) -> None:
-        """Start a database's replica in a region, if it is one that starts on demand."""
-
-    async def location_status(self, name: str, /) -> tuple[DatabaseEntry, LocationStatus]:
-        """Return a database's entry, what its followers survive, and the progress of its move."""
-
-    async def wake(self, name: str, /) -> DatabaseEntry:
-        """Start a database's primary if the database is hibernating, and return its catalogue entry."""
-
-    async def recover(self, name: str, gone: Sequence[str] = (), /) -> RebuiltDatabase:
-        """Rebuild a database that has lost its quorum, from cold storage and the longest surviving log.
-
-        `gone` names the followers that are permanently lost.
-        """
-
-    async def read_usage(self, queries: Sequence[UsageQuery], /) -> list[UsageRows]:
-        """Return the rows of each query of the databases' usage."""
-
-    async def add_api_token(self, token: Token, creator_id: str, replaces: bool, /) -> Token:
-        """Store a token of the HTTP API, and return it with its full name. See `operations.CreateToken`."""
-
-    async def tokens(self, database_id: str, after: str, limit: int, /) -> list[tuple[Token, str]]:
-        """Return a page of one database's tokens, or of all with "", each with the name of its database."""
-
-    async def token_changes(self, cursor: TokenCursor | None, /) -> TokenChanges:
-        """Return the tokens that have changed since a cursor."""
-
-    async def kept_gateways(self, port: int, /) -> GatewayOptions | None:
-        """Return the options of the gateways that every storage node should run on this port, or None."""
-
-    async def keep_gateways(self, port: int, options: GatewayOptions | None, /) -> None:
-        """Keep a gateway on this port of every storage node. With None, start no more of them."""
-
-    async def start_node_drain(self, node: str, /) -> DrainStatus:
-        """Start to move all of raylite's actors off a node, and return the drain's progress."""
-
-    async def drain_status(self, node: str, /) -> DrainStatus | None:
-        """Return the progress of a node's drain, or None for a live node that does not drain."""
-
-    async def undo_node_drain(self, node: str, /) -> None:
-        """Let raylite use a drained node again."""
-
-    async def expand_followers_to_more_nodes(self) -> list[str]:
-        """Start followers on every node where that adds fault tolerance or serves a region that has none.
-
-        Return the names of the new followers.
-        """
-
-    async def repair_followers(self, request_id: str, follower: str, other: str, /) -> FollowerRepairProgress:
-        """Replace `follower` with `other` in all databases, or spread the followers now if `follower` is "".
-
-        Return the progress within about a second. Repeat the call with the same arguments until the request ends.
-        Raises `InvalidName` if there is no such follower.
-        """
-
-
-class RegistryMethodsForActors(Protocol):
-    """The registry operations that primaries and followers use.
-
-    Every method raises an `Error` if the registry does not respond in time.
-    """
-
-    async def choose_replacement_follower(
-        self, database_id: str, beside: Sequence[str], without: Sequence[str]
-    ) -> str:
-        """Return a follower to replace a lost one, or "" if there is none.
-
-        `beside` names the followers that stay. `without` names those that must not be chosen.
-        """
-
-    async def record_raft_membership(self, database_id: str, members: Members) -> None:
-        """Durably record which followers hold a database's log. Its next primary contacts them first."""
-
-    async def recorded_raft_membership(self, database_id: str) -> Members | None:
-        """Return the followers last recorded as holding a database's log, or None if the database is unknown.
-
-        The record may be out of date. It is a hint about whom to contact, and does not define a quorum.
-        """
-
-    async def find_former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
-        """Return those of `database_ids` in which `follower` is certainly no longer a member.
-
-        One follower actor holds the logs of many databases.
-        """
-
-    async def current_limits(self, database_id: str) -> VersionedLimits:
-        """Return the limits of an awake database."""

@@ -6,9 +6,8 @@ from typing import Final
 
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
-from raylite.protocol.system import REGISTRY_ACTOR_NAME
-from raylite.runtime.ports.actors import RegistryMethods
-from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
+from raylite.runtime.ports.registry import ListEntries, ListEntriesById, RegistryClient
+from raylite.runtime.ports.rpc import ActorMethodCaller
 
 DATABASES_PER_LISTING_PAGE: Final = 500
 """Number of databases that one call fetches, so that a long list does not stall the registry."""
@@ -23,11 +22,11 @@ async def list_databases(
 
 async def list_every_database(call: ActorMethodCaller) -> list[DatabaseEntry]:
     """Return all databases, sorted by name. Unlike `list_databases`, this includes one that is renamed meanwhile."""
-    registry = make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME, limits.ACTOR_CALL_TIMEOUT_SECONDS)
+    registry = RegistryClient(call)
     entries: list[DatabaseEntry] = []
     while True:
         after = entries[-1].database_id if entries else ""
-        entries += (page := await registry.list_database_page_by_id(after, DATABASES_PER_LISTING_PAGE))
+        entries += (page := await registry.perform(ListEntriesById(after, DATABASES_PER_LISTING_PAGE)))
         if len(page) < DATABASES_PER_LISTING_PAGE:
             return sorted(entries, key=lambda one: one.name)
 
@@ -47,7 +46,7 @@ async def fetch_database_page(
     Each call may take `seconds`. The result is not a snapshot: a database that is created, renamed or deleted meanwhile
     may or may not be in it.
     """
-    registry = make_actor_proxy(RegistryMethods, call, REGISTRY_ACTOR_NAME, seconds)
+    registry = RegistryClient(call)
     entries: list[DatabaseEntry] = []
     while True:
         count = (
@@ -55,7 +54,7 @@ async def fetch_database_page(
             if limit is None
             else min(DATABASES_PER_LISTING_PAGE, limit - len(entries))
         )
-        page = await registry.list_database_page(pattern, after, count, offset, awake)
+        page = await registry.perform(ListEntries(pattern, after, count, offset, awake), seconds)
         entries += page.entries
         if len(page.entries) < count or len(entries) == limit:
             return PageOfDatabaseEntries(tuple(entries), page.total_matches)

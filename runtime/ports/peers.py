@@ -14,11 +14,12 @@ from raylite.protocol.hosting import is_primary_or_replica
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.ports.actors import (
-    CommonActorMethods,
-    RegistryMethods,
-    RegistryMethodsForActors,
-    RoutingActorMethods,
+from raylite.runtime.ports.actors import CommonActorMethods, RoutingActorMethods
+from raylite.runtime.ports.registry import (
+    LocateHosts,
+    RegistryClient,
+    ReportMissingPrimary,
+    ReportSilentPrimaries,
 )
 from raylite.runtime.ports.rpc import (
     ActorMethodCaller,
@@ -97,9 +98,9 @@ class PeerActorClient:
             if not (is_primary_or_replica(actor) and is_actor_not_running_error(error)):
                 raise
             try:
-                host = await self.registry_proxy(
-                    min(seconds, limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
-                ).locate_host_of_actor(actor)
+                (host,) = await self.registry.perform(
+                    LocateHosts((actor,)), min(seconds, limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
+                )
             except Unreachable:
                 raise error from None
             if host == cached:
@@ -146,7 +147,7 @@ class PeerActorClient:
             self._actors_to_look_up = {}
             self._lookup_batch_task = None
             with contextlib.suppress(Error):  # the last known locations stay
-                hosts = await self.registry_proxy().locate_hosts_of_actors(actors)
+                hosts = await self.registry.perform(LocateHosts(actors))
                 for actor, host in zip(actors, hosts, strict=True):
                     self.cache_host_of_actor(actor, host)
             self._last_lookup_at = boottime()
@@ -208,20 +209,15 @@ class PeerActorClient:
 
     # The registry
 
-    def registry_proxy(self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS) -> RegistryMethods:
-        """Return a proxy for the registry whose calls time out after `seconds`."""
-        return make_actor_proxy(RegistryMethods, self.call, REGISTRY_ACTOR_NAME, seconds)
-
-    def registry_proxy_for_actors(
-        self, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
-    ) -> RegistryMethodsForActors:
-        """Return a proxy for the registry's methods that primaries and followers use."""
-        return make_actor_proxy(RegistryMethodsForActors, self.call, REGISTRY_ACTOR_NAME, seconds)
+    @property
+    def registry(self) -> RegistryClient:
+        """The client of the registry, or of the standby in its place."""
+        return RegistryClient(self.call)
 
     async def report_primary_missing(self, database: str) -> None:
         """Tell the registry that the database's primary is unreachable. Never raises."""
         with contextlib.suppress(Error):
-            await self.call(REGISTRY_ACTOR_NAME, "report_primary_missing", database)
+            await self.registry.perform(ReportMissingPrimary(database))
 
     async def report_unresponsive_primaries(self, database_ids: Sequence[str]) -> Sequence[str]:
         """Tell the registry which databases have unresponsive primaries. Never raises.
@@ -229,12 +225,9 @@ class PeerActorClient:
         Return the reported database ids that the registry does not know.
         """
         try:
-            unknown: Sequence[str] = await self.call(
-                REGISTRY_ACTOR_NAME, "report_unresponsive_primaries", tuple(database_ids)
-            )
+            return await self.registry.perform(ReportSilentPrimaries(tuple(database_ids)))
         except Error:
             return ()
-        return unknown
 
 
 async def run_hedged_actor_lookup(

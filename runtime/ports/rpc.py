@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
 from raylite.protocol import limits
 from raylite.protocol.errors import OutcomeUnknown, Unreachable
 from raylite.protocol.hosting import ActorNotHostedReply
+from raylite.protocol.operations import Operation
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
 ActorT = TypeVar("ActorT")
@@ -92,6 +93,17 @@ def outcome_unknown_if_unreachable(name: str) -> Generator[None]:
         raise OutcomeUnknown(
             name, f"raylite could not confirm the requested change ({error.summary})"
         ) from error
+
+
+def operation_in_call(arguments: Sequence[object]) -> Operation[Any] | None:
+    """Return the operation that a call carries to the registry, directly or through the standby."""
+    return arguments[-1] if arguments and isinstance(arguments[-1], Operation) else None
+
+
+def request_display_name(method: str, arguments: Sequence[object]) -> str:
+    """Return how an error message names a call: by its operation, if it has one."""
+    operation = operation_in_call(arguments)
+    return repr(operation.operation_id() if operation else method)
 
 
 def actor_display_name(actor: str) -> str:

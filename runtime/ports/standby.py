@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from raylite.policies.backoff import Backoff
-from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.errors import Error, Unavailable, Unreachable
+from raylite.protocol.operations import Effect
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, STANDBY_ACTOR_NAME
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.rpc import (
     ActorMethodCaller,
     actor_display_name,
     is_actor_not_running_error,
+    operation_in_call,
     route_calls_through_host,
 )
 from raylite.runtime.stream.handshake import Endpoint
@@ -29,21 +31,7 @@ NOTICE_POLL_SECONDS: Final = 5.0
 _CHECK_TIMEOUT_SECONDS: Final = 1.0
 _POLL_BACKOFF: Final = Backoff(0.25, 3.0)
 _TAKEOVER_REASON: Final = "the actor did not respond, and the standby has taken over"
-_REPEATABLE_METHODS: Final = frozenset(
-    {
-        "ready",
-        "status",
-        "overview",
-        "lookup",
-        "locate_hosts_of_actors",
-        "wake",
-        "tokens",
-        "token_changes",
-        "watch",
-        "publish_routing_table",
-    }
-)
-"""Calls that are sent again after a takeover. Any other call fails, because it may have had an effect."""
+_READING_METHODS: Final = ("status", "watch")
 
 
 class StandbyNotice(msgspec.Struct, frozen=True):
@@ -86,7 +74,10 @@ class StandbyLink:
         return bool(self.notice.version)
 
     async def call(self, actor: str, method: str, /, *arguments: object, seconds: float) -> Any:
-        """Call the registry or the routing actor, or the standby in its place."""
+        """Call the registry or the routing actor, or the standby in its place.
+
+        After a takeover during the call, a request that is safe to repeat goes to the standby. Any other one fails.
+        """
         if (
             actor == REGISTRY_ACTOR_NAME and boottime() >= self._stale_at
         ):  # a command, for example, does not `follow`
@@ -103,9 +94,16 @@ class StandbyLink:
             async with self.fail_at_takeover(actor):
                 return await self._call(actor, method, *arguments, seconds=seconds)
         except Unreachable as error:
-            if error.reason != _TAKEOVER_REASON or method not in _REPEATABLE_METHODS:
+            effect = _effect_of_call(method, arguments)
+            if error.reason != _TAKEOVER_REASON or effect is Effect.ACTS_ONCE:
                 raise
-        return await call_standby(actor, method, *arguments, seconds=seconds)
+            interruption = error
+        try:
+            return await call_standby(actor, method, *arguments, seconds=seconds)
+        except Unavailable as error:
+            if effect is Effect.READS:
+                raise
+            raise interruption from error  # the refusal would deny that the first attempt made the change
 
     @contextlib.asynccontextmanager
     async def fail_at_takeover(self, actor: str) -> AsyncGenerator[None]:
@@ -123,3 +121,9 @@ class StandbyLink:
     def _abort(self, call: asyncio.Timeout) -> None:
         if self._pending.pop(call, None):
             call.reschedule(0)
+
+
+def _effect_of_call(method: str, arguments: Sequence[object]) -> Effect:
+    if operation := operation_in_call(arguments):
+        return operation.effect
+    return Effect.READS if method in _READING_METHODS else Effect.ACTS_ONCE

@@ -20,7 +20,9 @@ from tests.support.several_nodes import NODES, SeveralNodes
 import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.system import read_cluster_file
+from raylite.protocol.operations import DeleteDatabase
 from raylite.router.background import background
+from raylite.runtime.ports.registry import RegistryClient
 
 DELETE_SECONDS = 60.0
 NEIGHBOURS = 8
@@ -89,7 +91,10 @@ def campaign(seed: int, seconds: float, grounds: Grounds, console: Console) -> R
     if report.violations:
         console.print(f"logs of its actors: {_keep_logs(grounds, name)}")
     else:
-        background.run(ray_calls.call("registry", "delete", name, seconds=DELETE_SECONDS), None)
+        background.run(
+            RegistryClient(ray_calls.call).perform(DeleteDatabase(database=name), seconds=DELETE_SECONDS),
+            None,
+        )
     return report
 
 

@@ -22,7 +22,7 @@ from raylite.actors.cluster import ray_calls
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.status import ActorStatus, DatabaseFileCheck, Verified
-from raylite.protocol.system import REGISTRY_ACTOR_NAME
+from raylite.runtime.ports.registry import LookUp, RegistryClient
 
 HEAL_SECONDS = 60.0
 """Once faults are over, all is well again within this time."""
@@ -72,7 +72,7 @@ async def _run(name: str, seed: int, seconds: float, grounds: Grounds, record: R
 
     chance = random.Random(seed)
     databases = {one: await raylite.connect_async(name, region=one) for one in REGIONS}
-    entry: DatabaseEntry = await ray_calls.call(REGISTRY_ACTOR_NAME, "lookup", name)
+    entry: DatabaseEntry = await RegistryClient(ray_calls.call).perform(LookUp(name))
     setting = Setting(
         name, entry.database_id, REGIONS, grounds.data, grounds.rules, moves=bool(grounds.neighbours)
     )
@@ -168,7 +168,7 @@ async def _compared(name: str) -> list[str]:
     wrong = [f"{one.actor}: {problem}" for one in found for problem in one.problems]
     if len({one.digest for one in found}) > 1:
         wrong.append(f"copies differ at {bookmarks}")
-    entry: DatabaseEntry = await ray_calls.call("registry", "lookup", name)
+    entry: DatabaseEntry = await RegistryClient(ray_calls.call).perform(LookUp(name))
     verified: Verified = await ray_calls.call(
         actors[0], "verify_cold_storage_restore", entry.database_id, seconds=HEAL_SECONDS
     )

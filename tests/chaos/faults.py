@@ -26,7 +26,9 @@ from raylite.actors.cluster import ray_calls
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.hosting import is_primary_or_replica
+from raylite.protocol.operations import DeleteDatabase, SetPlacement
 from raylite.protocol.status import ActorStatus, Verified
+from raylite.runtime.ports.registry import LocateHosts, LookUp, RegistryClient
 
 Say = Callable[[str], None]
 SECONDS = (0.2, 1.0, 3.0, 8.0)
@@ -197,7 +199,9 @@ class Faults:
         until = time.monotonic() + REST_SECONDS
         with self._quiet(), contextlib.suppress(raylite.Error):
             while time.monotonic() < until:
-                entry: DatabaseEntry = await ray_calls.call("registry", "lookup", self._setting.database)
+                entry: DatabaseEntry = await RegistryClient(ray_calls.call).perform(
+                    LookUp(self._setting.database)
+                )
                 if entry.is_hibernating:
                     self._did("rest", self._setting.database)
                     return
@@ -207,9 +211,11 @@ class Faults:
     async def _move(self, chance: random.Random) -> None:
         """Start a move to a dedicated actor or back. The next faults meet it halfway."""
         with contextlib.suppress(raylite.Error):
-            is_hosted = await ray_calls.call("registry", "locate_host_of_actor", self._setting.primary)
+            (is_hosted,) = await RegistryClient(ray_calls.call).perform(LocateHosts((self._setting.primary,)))
             placement = "dedicated" if is_hosted else "shared"
-            await ray_calls.call("registry", "set_placement", self._setting.database, placement)
+            await RegistryClient(ray_calls.call).perform(
+                SetPlacement(placement, database=self._setting.database), seconds=10
+            )
             self._did(f"move to {placement}", self._setting.database)
 
     async def _fork(self, chance: random.Random) -> None:
@@ -226,7 +232,7 @@ class Faults:
             self.forks.append(read)
             self._did("fork", name)
         with contextlib.suppress(raylite.Error):
-            await ray_calls.call("registry", "delete", name)
+            await RegistryClient(ray_calls.call).perform(DeleteDatabase(database=name), seconds=10)
 
     # Files
 
@@ -320,7 +326,8 @@ async def _processes(actors: Sequence[str]) -> tuple[str, ...]:
     async def process(actor: str) -> str:
         with contextlib.suppress(raylite.Error):
             if is_primary_or_replica(actor):
-                return await ray_calls.call("registry", "locate_host_of_actor", actor, seconds=1) or actor
+                (host,) = await RegistryClient(ray_calls.call).perform(LocateHosts((actor,)), seconds=1)
+                return host or actor
         return actor
 
     return tuple(await asyncio.gather(*map(process, actors)))

@@ -10,6 +10,8 @@ from itertools import count
 
 import raylite
 from raylite.actors.cluster import ray_calls
+from raylite.protocol.operations import DeleteDatabase
+from raylite.runtime.ports.registry import RegistryClient
 
 
 class Neighbours:
@@ -43,7 +45,7 @@ class Neighbours:
                     return [*self._wrong, f"{name} does not respond {seconds} s after the last fault"]
                 await asyncio.sleep(0.3)
             if not self._wrong:
-                await ray_calls.call("registry", "delete", name, seconds=seconds)
+                await RegistryClient(ray_calls.call).perform(DeleteDatabase(database=name), seconds=seconds)
         return self._wrong
 
     async def _use(self, name: str) -> None:

@@ -13,7 +13,9 @@ import pytest
 import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.protocol.errors import DatabaseNotFound, OutcomeUnknown, Unavailable
+from raylite.protocol.operations import DeleteDatabase
 from raylite.router.background import background
+from raylite.runtime.ports.registry import RegistryClient
 
 _numbers = count()
 
@@ -63,7 +65,11 @@ def make_database() -> Iterator[raylite.Database]:
     database.exec("CREATE TABLE IF NOT EXISTS t (client INTEGER, n INTEGER)")
     yield database
     with contextlib.suppress(DatabaseNotFound):  # an earlier attempt did it after all
-        background.run(_repeated(lambda: ray_calls.call("registry", "delete", name, seconds=30)))
+        background.run(
+            _repeated(
+                lambda: RegistryClient(ray_calls.call).perform(DeleteDatabase(database=name), seconds=30)
+            )
+        )
 
 
 async def _repeated(attempt: Callable[[], Awaitable[object]]) -> None:

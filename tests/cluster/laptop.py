@@ -71,7 +71,7 @@ def up():
     ray.init(started["address"], log_to_driver=False)  # the printed address works without raylite's help
     shop = create()
     check_node(started["dashboard"])
-    assert "Restart the program with raylite" in str(call_without_protocol("delete", "shop"))
+    assert "Restart the program with raylite" in str(call_without_protocol("wake", "shop"))
     insert(shop, 1)
     joined = cli("down", "--data", str(DATA / "elsewhere"), RAY_ADDRESS=started["address"])
     assert (joined["upload"], joined["ended"]) == ("complete", []), joined

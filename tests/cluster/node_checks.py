@@ -10,13 +10,14 @@ from tests.support.waiting import until
 import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.protocol.status import SystemOverview
+from raylite.runtime.ports.registry import GetOverview, RegistryClient
 
 REGIONS = ("enam", "weur", "apac")
 
 
 async def tolerates(losses: int) -> bool:
     try:
-        overview: SystemOverview = await ray_calls.call("registry", "overview", seconds=20)
+        overview: SystemOverview = await RegistryClient(ray_calls.call).perform(GetOverview(), seconds=20)
     except raylite.Error:
         return False
     return overview.tolerated_node_losses == losses

@@ -7,6 +7,7 @@ import signal
 from pathlib import Path
 
 import pytest
+from tests.support.registry import all_entries
 from tests.support.waiting import until
 from tests.support.writers import pid_of, send
 
@@ -14,8 +15,10 @@ import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound
+from raylite.protocol.operations import DeleteDatabase
 from raylite.protocol.status import ActorStatus
 from raylite.router.background import background
+from raylite.runtime.ports.registry import LookUp, RegistryClient
 
 
 async def databases_of(follower: str) -> int:
@@ -30,7 +33,7 @@ async def databases_of(follower: str) -> int:
 async def made(name: str, text: str) -> DatabaseEntry:
     database = await raylite.connect_async(name, create=True)
     await database.exec(f"CREATE TABLE t (a); INSERT INTO t VALUES ('{text}')")
-    entry: DatabaseEntry = await ray_calls.call("registry", "lookup", name)
+    entry: DatabaseEntry = await RegistryClient(ray_calls.call).perform(LookUp(name))
     return entry
 
 
@@ -40,7 +43,7 @@ def test_a_deleted_database_leaves_nothing_and_its_name_is_free(system: Path) ->
         folder = system / "databases" / entry.database_id
         pids = [await pid_of(actor) for actor in ("primary:shop", "replica:shop:weur")]
         assert {one.name for one in folder.iterdir()} >= {"primary", "replica-weur"}
-        await ray_calls.call("registry", "delete", "shop", seconds=30)
+        await RegistryClient(ray_calls.call).perform(DeleteDatabase(database="shop"), seconds=30)
         again = await made("shop", "new")
         assert again.database_id != entry.database_id
         await until(lambda: is_gone(folder, *(Path(f"/proc/{pid}") for pid in pids)), 40)
@@ -64,7 +67,7 @@ async def holds(follower: str, count: int) -> None:
 
 async def all_hold_what_there_is() -> int:
     """Waits until each follower holds every database of the catalogue, the catalogue's own too; returns how many."""
-    count = 1 + len(await ray_calls.call("registry", "databases", seconds=30))
+    count = 1 + len(await all_entries(RegistryClient(ray_calls.call), seconds=30))
     for index in range(5):
         await holds(f"follower:{index}", count)
     return count
@@ -76,7 +79,7 @@ def test_a_follower_that_was_away_is_told_when_it_is_back_also_by_another_regist
         count = await all_hold_what_there_is()
         stopped = await send("follower:4", signal.SIGSTOP)
         try:
-            await ray_calls.call("registry", "delete", "away", seconds=30)
+            await RegistryClient(ray_calls.call).perform(DeleteDatabase(database="away"), seconds=30)
             await send("registry", signal.SIGKILL)
             await holds("follower:3", count - 1)
         finally:

@@ -24,6 +24,7 @@ from raylite.actors.storage.files import RealFileSystem
 from raylite.protocol.errors import StorageFull
 from raylite.protocol.status import ActorStatus
 from raylite.router.background import background
+from raylite.runtime.ports.registry import LookUp, RegistryClient
 
 DISK_BYTES = 160 << 20
 
@@ -179,7 +180,7 @@ def test_flipped_bits_in_a_journal(database: raylite.Database, disks: list[Small
     write_marked(database, "a text that stands nowhere else", folder)
     with dead(3, folder):
         assert flip(folder, b"a text that stands nowhere else")
-    entry = background.run(ray_calls.call("registry", "lookup", database.name))
+    entry = background.run(RegistryClient(ray_calls.call).perform(LookUp(database.name)))
 
     async def case() -> None:
         here = await raylite.connect_async(database.name)

@@ -23,6 +23,7 @@ from raylite.client.admin.by_registry import RegistryAdmin
 from raylite.client.catalogue import joined_runtime
 from raylite.protocol.operations import CreateDatabase
 from raylite.router.background import background
+from raylite.runtime.ports.registry import LookUp, RegistryClient
 
 
 class Load:
@@ -69,8 +70,8 @@ class Load:
             await asyncio.sleep(0.05)
 
 
-def registry(method: str, *arguments: object):
-    return background.run(ray_calls.call("registry", method, *arguments, seconds=30))
+def registry(operation):
+    return background.run(RegistryClient(ray_calls.call).perform(operation, 30))
 
 
 def actors_on(node: str) -> list[str]:
@@ -89,19 +90,19 @@ def fill_the_node_of_the_registry(cluster: SeveralNodes, load: Load) -> tuple[st
     background.run(load.add(f"idle-{name}", NODES[name], "shared", is_busy=False))
     background.run(load.add(f"guest-{name}", NODES[name], "shared"))
     background.run(load.add(f"own-{name}", NODES[name], "dedicated"))
-    wait_until(lambda: registry("lookup", f"idle-{name}").is_hibernating, 90)
+    wait_until(lambda: registry(LookUp(f"idle-{name}")).is_hibernating, 90)
     wait_until(lambda: f"replica:own-{name}:{NODES[name]}" in actors_on(node), 90)
     there = actors_on(node)
-    assert {"registry", f"primary:own-{name}", registry("lookup", f"guest-{name}").primary_host_actor} <= {
+    assert {"registry", f"primary:own-{name}", registry(LookUp(f"guest-{name}")).primary_host_actor} <= {
         *there
     }
-    assert {*member_follower_names(registry("lookup", f"idle-{name}").members)} & {*there}
+    assert {*member_follower_names(registry(LookUp(f"idle-{name}")).members)} & {*there}
     return name, node
 
 
 def kill_and_check(cluster: SeveralNodes, load: Load, name: str, followers: set[str]) -> None:
     for database in load.written:
-        assert not followers & {*member_follower_names(registry("lookup", database).members)}
+        assert not followers & {*member_follower_names(registry(LookUp(database)).members)}
     assert not followers & {*member_follower_names(nodes.load_registry_start_args().members)}
     cluster.lose(name)
     before = dict(load.written)
@@ -177,8 +178,8 @@ def test_follower_survives_a_restart_and_an_empty_disk_is_refilled(tmp_path: Pat
     try:
         background.run(load.add("idle", "enam", "shared", is_busy=False))
         background.run(load.add("busy", "enam", "shared"))
-        wait_until(lambda: registry("lookup", "idle").is_hibernating, 90)
-        before, name = registry("lookup", "idle").members, cluster.where("registry")
+        wait_until(lambda: registry(LookUp("idle")).is_hibernating, 90)
+        before, name = registry(LookUp("idle")).members, cluster.where("registry")
         node = nodes.node_id_of_actor(ray_actors.find_actor_handle("registry"))
         followers = {one for one in actors_on(node) if one.startswith("follower:")}
         notice = ["--address", nodes.address(), "--node-id", node, "--deadline-remaining-seconds", "120"]
@@ -190,13 +191,13 @@ def test_follower_survives_a_restart_and_an_empty_disk_is_refilled(tmp_path: Pat
         cluster.add(name)
         wait_until(lambda: {cluster.where(one) for one in followers} == {name}, 90)
         wait_until(is_healthy, 90)
-        assert registry("lookup", "idle").members == before
+        assert registry(LookUp("idle")).members == before
 
         cluster.lose(name)
         shutil.rmtree(cluster.disk(name))
         cluster.add(name)
         wait_until(is_healthy, 90)
-        assert followers.isdisjoint(member_follower_names(registry("lookup", "idle").members))
+        assert followers.isdisjoint(member_follower_names(registry(LookUp("idle")).members))
         assert cluster.command("rebalance") == cluster.command("replace-follower", min(followers)) == []
         background.run(load.stop())
         load.check()

@@ -16,6 +16,7 @@ from raylite.actors.cluster import local_clusters, nodes, processes, ray_actors,
 from raylite.client.process import process
 from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.router.background import background
+from raylite.runtime.ports.registry import KeepGateways
 
 
 @pytest.mark.timeout(300)
@@ -69,7 +70,7 @@ def test_gateway_returns_with_a_node_whose_disk_is_empty(tmp_path):
 
     cluster = SeveralNodes(tmp_path, "ace")
     try:
-        background.run(process.peers.registry_proxy().keep_gateways(options.port, options))
+        background.run(process.peers.registry.perform(KeepGateways(options.port, options)))
         wait_until(has_one_gateway_on_each_node, 60)
         cluster.lose("e")
         wait_until(lambda: len(nodes.live_nodes()) == 2, 60)

@@ -9,11 +9,13 @@ import signal
 import time
 
 from tests.cluster.under_load import under_load
+from tests.support.registry import all_entries
 from tests.support.writers import Writers, pid_of, send
 
 import raylite
 from raylite.actors.cluster import ray_actors, ray_calls
 from raylite.router.background import background
+from raylite.runtime.ports.registry import RegistryClient
 
 REGISTRY_BACK_SECONDS = 30
 """So long after the registry hangs a database can be created again, at the latest (docs/reference/failures.md)."""
@@ -25,7 +27,7 @@ def wake(pid: int) -> None:
 
 
 async def names() -> set[str]:
-    return {entry.name for entry in await ray_calls.call("registry", "databases", seconds=30)}
+    return {entry.name for entry in await all_entries(RegistryClient(ray_calls.call), seconds=30)}
 
 
 async def has_another_process(actor: str, old: int, seconds: float) -> None:

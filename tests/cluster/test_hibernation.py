@@ -17,6 +17,7 @@ from raylite.client.catalogue import joined_runtime
 from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.status import ActorStatus, SystemOverview
 from raylite.router.background import background
+from raylite.runtime.ports.registry import GetOverview, RegistryClient
 
 ACTORS = ["primary:shop", *(f"replica:shop:{region}" for region in ("enam", "weur", "apac"))]
 
@@ -31,7 +32,7 @@ def hibernating(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 async def asleep() -> bool:
     """Whether the one database is."""
-    overview: SystemOverview = await ray_calls.call("registry", "overview", seconds=20)
+    overview: SystemOverview = await RegistryClient(ray_calls.call).perform(GetOverview(), seconds=20)
     return overview.hibernating_database_count == 1
 
 

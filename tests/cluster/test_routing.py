@@ -30,6 +30,7 @@ from raylite.protocol.errors import (
 from raylite.protocol.routes import RouteChanges
 from raylite.protocol.system import ROUTING_ACTOR_NAME
 from raylite.router.background import background
+from raylite.runtime.ports.registry import LookUp, RegistryClient
 
 pytestmark = pytest.mark.ci
 
@@ -52,7 +53,9 @@ def test_without_connections_queries_travel_as_calls_of_ray(database: raylite.Da
     calls = background.run(runtime())
 
     async def connect(region: str) -> raylite.AsyncDatabase:
-        return open_database_handle(calls, await ray_calls.call("registry", "lookup", database.name), region)
+        return open_database_handle(
+            calls, await RegistryClient(ray_calls.call).perform(LookUp(database.name)), region
+        )
 
     async def refused() -> None:
         here = await connect("weur")

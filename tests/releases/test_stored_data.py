@@ -6,6 +6,7 @@ from importlib import metadata
 
 import pytest
 from tests.releases.stored import READ, RELEASES, rows_of, run, unpack
+from tests.support.registry import all_entries
 
 import raylite
 from raylite.actors.backup.restoring import restore_history, restore_states
@@ -26,6 +27,7 @@ from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.quorum import Members
 from raylite.protocol.tokens import parse_token
 from raylite.protocol.versions import DATA_FORMAT_VERSION
+from raylite.runtime.ports.registry import GetRecoveryReport, ListStoredTokens
 
 NEW_ROW = "INSERT INTO t (label) VALUES ('after the upgrade');"
 
@@ -33,7 +35,7 @@ NEW_ROW = "INSERT INTO t (label) VALUES ('after the upgrade');"
 async def databases(world):
     return {
         one.name: open_database_handle(world.runtime, one, LOCAL_NODE_ID)
-        for one in await world.ask("databases")
+        for one in await all_entries(world.surroundings.registry, seconds=60)
     }
 
 
@@ -57,7 +59,7 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
             assert rows == newest[: len(rows)]
             for past in (await database.at(moment["bookmark"]), await database.at(moment["time"])):
                 assert await past.prepare(READ).raw() == rows_of(moment["sql"])
-        tokens = {one.scope.value: one for one, _ in await world.ask("tokens", "", "", 10)}
+        tokens = {one.scope.value: one for one, _ in await world.ask(ListStoredTokens("", "", 10))}
         assert tokens.keys() == expected["tokens"].keys()
         assert all(
             tokens[scope].accepts_secret(parse_token(text)[1], 0)
@@ -135,7 +137,7 @@ def test_first_entry_after_a_recovery_is_recomputed_as_its_release_wrote_it(rele
     unpack(release, "recovered", tmp_path)
 
     async def case(world):
-        recovered = (await world.ask("recovered")).databases
+        recovered = (await world.ask(GetRecoveryReport())).databases
         recovered = [
             one for one in recovered if one.name in ("_registry", "shop")
         ]  # those that it has opened

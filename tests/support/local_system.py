@@ -38,7 +38,13 @@ from raylite.protocol.replication import messages as m
 from raylite.protocol.replication.log_base import LogBase
 from raylite.protocol.sql.hints import looks_like_read
 from raylite.protocol.system import Node, PrimaryConfig, ReplicaConfig, Settings, primary_or_replica_directory
-from raylite.runtime.ports.actors import RegistryMethodsForActors
+from raylite.runtime.ports.registry import (
+    ChooseReplacementFollower,
+    FindFormerMemberships,
+    GetLimits,
+    GetMembership,
+    RecordMembership,
+)
 from raylite.runtime.ports.standby import StandbyLink
 from raylite.runtime.stream.connection import Connection
 from raylite.runtime.stream.handshake import Endpoint, Identity
@@ -99,7 +105,8 @@ class LocalSurroundings:
     def actor_client(self) -> LocalSurroundings:
         return self
 
-    def registry_proxy_for_actors(self, seconds: float = 0.0) -> RegistryMethodsForActors:
+    @property
+    def registry(self) -> LocalRegistrar:
         return LocalRegistrar(self)
 
     def start_logging_to_file(self, folder: Path, actor: str) -> None:
@@ -124,23 +131,17 @@ class LocalRegistrar:
     def __init__(self, surroundings: LocalSurroundings) -> None:
         self._surroundings = surroundings
 
-    async def choose_replacement_follower(
-        self, database_id: str, beside: Sequence[str], without: Sequence[str]
-    ) -> str:
-        names = [name for name in self._surroundings.services if name.startswith("follower:")]
-        return next((name for name in names if name not in (*beside, *without)), "")
-
-    async def record_raft_membership(self, database_id: str, members: Members) -> None:
-        self._surroundings.members[database_id] = members
-
-    async def recorded_raft_membership(self, database_id: str) -> Members | None:
-        return self._surroundings.members.get(database_id)
-
-    async def find_former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
-        return ()
-
-    async def current_limits(self, database_id):
-        return NO_LIMITS
+    async def perform(self, operation, seconds=0.0):
+        match operation:
+            case ChooseReplacementFollower(_, beside, without):
+                names = [name for name in self._surroundings.services if name.startswith("follower:")]
+                return next((name for name in names if name not in (*beside, *without)), "")
+            case RecordMembership(database_id, members):
+                self._surroundings.members[database_id] = members
+                return None
+            case GetMembership(database_id):
+                return self._surroundings.members.get(database_id)
+        return {FindFormerMemberships: (), GetLimits: NO_LIMITS}[type(operation)]
 
 
 class UnsupervisedPrimary(Primary):

@@ -10,9 +10,10 @@ import msgspec
 from raylite.actors.local.system import LOCAL_NODE_ID, LocalSystem
 from raylite.client.handles import open_database_handle
 from raylite.client.runtime import Runtime
-from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, Settings
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo
+from raylite.protocol.system import Settings
 from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.registry import LookUp
 
 
 class World:
@@ -24,12 +25,13 @@ class World:
             msgspec.structs.replace(settings, data_dir=str(elsewhere)), peers=self.surroundings
         )
 
-    async def ask(self, method: str, *arguments: str) -> Any:
+    async def ask(self, operation) -> Any:
         """The registry's answer."""
-        return await self.surroundings.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=60)
+        return await self.surroundings.registry.perform(operation, 60)
 
-    async def rows(self, entry: DatabaseEntry) -> set[Any]:
+    async def rows(self, database: DatabaseEntry | DatabaseInfo) -> set[Any]:
         """What the table of this database has."""
+        entry = await self.ask(LookUp(database.database_id))
         found = (
             await (open_database_handle(self.runtime, entry, LOCAL_NODE_ID)).prepare("SELECT n FROM t").raw()
         )

@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+import msgspec
+from tests.support.registry import request_name
 from tests.support.virtual_loop import run
 
 from raylite.actors.routing.routing import Routing
@@ -97,6 +99,8 @@ class World:
     async def call_process(self, actor: str, method: str, *arguments: Any, seconds: float = 0.0) -> Any:
         if actor == "standby":
             raise Unreachable(actor, "there is none")
+        if method == "perform":
+            method, arguments = request_name(method, arguments), msgspec.structs.astuple(arguments[0])
         self.calls[method] += 1
         await asyncio.sleep(self.registry_seconds if actor == "registry" else 0.001)
         if actor in self.down:
@@ -113,7 +117,7 @@ class World:
             return ActorStatus(actor, "role", "region", 1, "state", bookmark=self.positions[actor])
         if method == "poll_changed_log_positions":
             return self._bookmarks(actor, arguments[1])
-        if method in ("wake", "lookup"):
+        if method in ("wake", "look_up"):
             if arguments[0] not in self.catalogue:
                 raise DatabaseNotFound(arguments[0])
             if method == "wake":

@@ -40,7 +40,7 @@ _CALLS = {
     "call read_sql write_dataset": "not available",
 }
 """A call that has the name of its operation, as `set_limits` has that of `SetLimits`, needs no entry."""
-_SCOPES = {kind.operation_id(): _scope(kind.rule) for kind in operations.all_operations()}
+_SCOPES = {kind.operation_id(): _scope(kind.rule) for kind in operations.admin_operations()}
 _SCOPES |= {name: scope for names, scope in _CALLS.items() for name in names.split()}
 _OWNERS = ("raylite", "raylite.migrations", "Database", "Session", "Statement")
 

@@ -36,8 +36,9 @@ from raylite.protocol import limits
 from raylite.protocol.config import config_with_overrides
 from raylite.protocol.errors import Error, NotAllowed
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, Node, Settings
+from raylite.protocol.system import ROUTING_ACTOR_NAME, Node, Settings
 from raylite.runtime.platform.retry import retry
+from raylite.runtime.ports.registry import GetOverview, RegistryClient
 
 _SPARE_WORKERS: Final = 2
 """Processes on each node for the tasks of the start, and for an actor that the old system did not have."""
@@ -172,7 +173,8 @@ class Handover:
             if name in self.before.gateways:
                 await gateways.start_gateway(node, self.before.gateways[name], settings)
         # The idle processes end with this one, and the record tells these actors where their files are.
-        dedicated = filter(is_primary_or_replica, (await call(REGISTRY_ACTOR_NAME, "overview")).actors)
+        overview = await RegistryClient(ray_calls.call).perform(GetOverview())
+        dedicated = filter(is_primary_or_replica, overview.actors)
         with contextlib.suppress(Error):  # `raylite status` reports a database that does not start
             await asyncio.gather(
                 *(retry(partial(call, one, "endpoint"), {Error: seconds}) for one in dedicated)

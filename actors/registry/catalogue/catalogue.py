@@ -251,7 +251,7 @@ class Catalogue:
     async def list_page(
         self, after: str, limit: int, *, pattern: str = "", offset: int = 0, awake: bool = False
     ) -> list[DatabaseEntry]:
-        """Return one page of databases, sorted by name. See `Registry.list_database_page`."""
+        """Return one page of databases, sorted by name. See `ListDatabases`."""
         condition, values = _name_filter_sql_condition(pattern, awake)
         select = f"{_SELECT_DATABASES_SQL} WHERE name > ? AND {condition} ORDER BY name LIMIT ? OFFSET ?"
         return [

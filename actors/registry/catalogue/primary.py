@@ -13,8 +13,8 @@ from raylite.protocol.quorum import Members
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, PrimaryConfig, Settings
 from raylite.runtime.platform.machine import boottime, wall_us
-from raylite.runtime.ports.actors import RegistryMethodsForActors
 from raylite.runtime.ports.cluster import ActorEnvironment
+from raylite.runtime.ports.registry import RegistryPort
 
 
 class CataloguePrimary(Primary):
@@ -35,7 +35,7 @@ class CataloguePrimary(Primary):
         config: PrimaryConfig,
         settings: Settings,
         environment: ActorEnvironment,
-        registrar: RegistryMethodsForActors,
+        registrar: RegistryPort,
         starting: Callable[[], Awaitable[None]],
         opened: Callable[[], Awaitable[None]],
         problems: Callable[[], Sequence[str]],
@@ -79,7 +79,7 @@ class CataloguePrimary(Primary):
         await self._before_takeover()
         await super()._start()
 
-    def registry_client(self) -> RegistryMethodsForActors:
+    def registry_client(self) -> RegistryPort:
         """Return the registry itself, which this primary calls without Ray."""
         return self._registry
 

@@ -8,13 +8,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from raylite.actors.registry.catalogue.catalogue import Catalogue
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed, Unauthorized
 from raylite.protocol.errors.name_rules import is_database_id
+from raylite.protocol.operations import RevokeToken
 from raylite.protocol.patterns import is_glob_pattern
 from raylite.protocol.query import Statement, Value
-from raylite.protocol.tokens import Scope, Token, TokenChanges, TokenCursor
+from raylite.protocol.tokens import Scope, Token, TokenChanges
 from raylite.runtime.platform import log
+from raylite.runtime.ports.registry import GetTokenChanges, ListStoredTokens, StoreToken
 
 _COLUMNS: Final = (
     "tokens.id, tokens.name, digest, scope, database_id, tokens.created_us, expires_us, creator_pattern"
@@ -63,18 +66,9 @@ class TokenStore:
     def __init__(self, catalogue: Catalogue) -> None:
         self._catalogue = catalogue
 
-    async def add(self, token: Token, creator_id: str = "", replaces: bool = False) -> Token:
-        """Store a new token, and return it with its full name. A deleted database's token loses its name to it.
-
-        Args:
-            token: The token, with its database's current id.
-            creator_id: The id of the token that creates it, or "" for a client inside the cluster.
-            replaces: Whether to revoke a token of the same name and database.
-
-        Raises:
-            NotAllowed: The name is taken, or there are too many tokens.
-            Unauthorized: The creator was revoked, or has fewer rights than the new token.
-        """
+    @handles(StoreToken, Needs.CURRENT_SYSTEM)
+    async def add(self, operation: StoreToken) -> Token:
+        token, creator_id, replaces = operation.token, operation.creator_id, operation.replaces
         if creator_id:
             token = (await self._get_creator(creator_id)).derive(token)
         values = (
@@ -129,23 +123,22 @@ class TokenStore:
             return replace(_decode_token(row), database_id=str(row[-1]))
         raise _creator_revoked()
 
-    async def list_page(self, database_id: str, after: str, limit: int) -> list[tuple[Token, str]]:
-        """Return the tokens that sort after a name, each with its database's name, or with "" if it has none.
-
-        `database_id` selects the tokens that are restricted to one database or pattern, and "" selects all tokens.
-        """
+    @handles(ListStoredTokens, Needs.QUORUM)
+    async def list_page(self, operation: ListStoredTokens) -> list[tuple[Token, str]]:
+        database_id = operation.database_id
         name = "+name" if is_database_id(database_id) else "name"  # the index of the ids finds fewer rows
         rows = await self._catalogue.run_statement(
             f"SELECT {_COLUMNS}, {_DATABASE_NAME} FROM tokens"
             f" WHERE {_selected_by(database_id)} AND {name} > ?2 ORDER BY name LIMIT ?3",
             database_id,
-            after,
-            limit,
+            operation.after,
+            operation.limit,
         )
         return [(_decode_token(row), str(row[-1] or "")) for row in rows]
 
-    async def changes(self, cursor: TokenCursor | None) -> TokenChanges:
-        """Return the tokens that have changed since a cursor."""
+    @handles(GetTokenChanges, Needs.QUORUM)
+    async def changes(self, operation: GetTokenChanges) -> TokenChanges:
+        cursor = operation.cursor
         rows = await self._catalogue.run_statement(
             f"SELECT number, stamp, token_changes.id, {_COLUMNS} FROM token_changes LEFT JOIN tokens USING (id)"
             " WHERE number >= coalesce((SELECT number FROM token_changes WHERE number = ? AND stamp = ?),"
@@ -160,11 +153,13 @@ class TokenStore:
         changed = {str(row[2]): _decode_token(row[3:]) if row[3] else None for row in rows[1:]}
         return TokenChanges((number, stamp), changed)
 
-    async def revoke(self, name: str, database_id: str = "", created_ms: int = 0) -> None:
-        """Delete a token and those derived from it.
+    @handles(RevokeToken, Needs.QUORUM)  # a replaced system still serves reads to its tokens
+    async def revoke(self, operation: RevokeToken) -> None:
+        """Delete a token and those derived from it. `database_id` can also be a pattern.
 
         Raises `NotAllowed` if there is none, none for `database_id`, or none from the time `created_ms`.
         """
+        name, database_id, created_ms = operation.name, operation.database_id, operation.created_ms
         deleted = await self._catalogue.run_statement(
             f"DELETE FROM tokens WHERE (name = ?2 OR {_created_by('?2')})"
             f" AND EXISTS (SELECT 1 FROM tokens WHERE name = ?2 AND {_selected_by(database_id)}"

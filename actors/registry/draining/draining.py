@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 import msgspec
 
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.repair.audit import FollowerLogAudit, member_follower_names
@@ -39,6 +40,7 @@ from raylite.runtime.platform import log
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.work_queue import Job, WorkQueue
 from raylite.runtime.ports.cluster import Cluster
+from raylite.runtime.ports.registry import GetDrainStatus, StartDrain, UndoDrain
 
 _NO_OTHER_NODE_MESSAGE = "there is no other node that raylite may use"
 
@@ -83,8 +85,9 @@ class DrainCoordinator:
             limits.NODE_DRAIN_POLL_INTERVAL_SECONDS, self._advance_drains_if_due, "could not check for drains"
         )
 
-    async def start_drain(self, node: str) -> DrainStatus:
-        """Start to drain a node, and return the progress. See `Registry.start_node_drain`."""
+    @handles(StartDrain, Needs.QUORUM)
+    async def start_drain(self, operation: StartDrain) -> DrainStatus:
+        node = operation.node
         async with self._check_lock:  # two requests must not each count on the other's node
             if node not in await self._cluster.draining_nodes():
                 if not self._has_node_to_move_to(await self._node_monitor.live_nodes(), (node,)):
@@ -94,12 +97,13 @@ class DrainCoordinator:
                         "with `raylite down`. See docs/operations/draining.md.",
                     )
                 await self._cluster.set_node_drain_requested(node, True)
-        if (status := await self.status(node)) is None:
+        if (status := await self.status(GetDrainStatus(node))) is None:
             raise DrainIncomplete(node[:8], "the drain was undone")
         return status
 
-    async def undo_drain(self, node: str) -> None:
-        """Undo the drain of a node. See `Registry.undo_node_drain`."""
+    @handles(UndoDrain, Needs.QUORUM)
+    async def undo_drain(self, operation: UndoDrain) -> None:
+        node = operation.node
         async with self._check_lock:
             if (await self._cluster.draining_nodes()).get(node):
                 raise NotAllowed(
@@ -109,11 +113,9 @@ class DrainCoordinator:
             await self._cluster.set_node_drain_requested(node, False)
         await self._advance_drains_if_due()
 
-    async def status(self, node: str) -> DrainStatus | None:
-        """Return the progress of a node's drain, or None for a live node that is not draining.
-
-        The caller waits to remove the node, so its followers are replaced even if Ray's notice came first.
-        """
+    @handles(GetDrainStatus, Needs.QUORUM)
+    async def status(self, operation: GetDrainStatus) -> DrainStatus | None:
+        node = operation.node
         async with self._check_lock:
             if node not in self._leaving_nodes and node in await self._cluster.draining_nodes():
                 await self._give_up_node(node)

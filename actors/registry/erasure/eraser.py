@@ -9,6 +9,7 @@ from typing import Final
 
 from raylite.actors.cold import erasure as archives
 from raylite.actors.registry.catalogue.catalogue import Catalogue
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.erasure.remains import Remains
 from raylite.actors.registry.erasure.store import COLD_STORAGE, STATISTICS, Erased, ErasureStore, Step
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
@@ -18,9 +19,10 @@ from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.policies.backoff import Backoff
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import DatabaseNotFound, Error, NotAllowed
+from raylite.protocol.errors import DatabaseNotFound, Error, NotAllowed, OutcomeUnknown
 from raylite.protocol.errors.name_rules import is_database_id
 from raylite.protocol.features.erasure import Erasure
+from raylite.protocol.operations import EraseDatabase
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import Settings
 from raylite.runtime.platform.machine import boottime
@@ -38,6 +40,7 @@ class Eraser:
     Args:
         catalogue: Holds the erasures.
         deleter: Deletes a database that still exists.
+        undelete_lock: Keeps undeletes out while an erasure is recorded.
         cold: Opens cold storage.
         remains: Makes the reports.
         nodes: Knows the followers.
@@ -53,6 +56,7 @@ class Eraser:
         self,
         catalogue: Catalogue,
         deleter: DatabaseDeleter,
+        undelete_lock: asyncio.Lock,
         cold: ColdStorageRemover,
         remains: Remains,
         nodes: FollowerNodeMonitor,
@@ -66,6 +70,7 @@ class Eraser:
         self._catalogue = catalogue
         self._store = ErasureStore(catalogue)
         self._deleter = deleter
+        self._undelete_lock = undelete_lock
         self._cold = cold
         self._remains = remains
         self._nodes = nodes
@@ -84,7 +89,17 @@ class Eraser:
         queue.every(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS, self._schedule_due_places, failure)
         queue.every(limits.UNREFERENCED_OBJECT_GRACE_SECONDS, self._repeat_in_cold_storage, failure)
 
-    async def begin(self, key: str, database_id: str) -> Erased:
+    @handles(EraseDatabase, Needs.CURRENT_SYSTEM)
+    async def erase(self, operation: EraseDatabase) -> Erasure:
+        async with self._deleter.deleting(), self._undelete_lock:
+            erased = await self._begin(operation.database, operation.database_id)
+        try:
+            return await self._wait_and_report(erased)
+        except Error as error:  # its text could say that nothing was changed
+            reason = f"the erasure continues, but its progress is not known ({error.summary})"
+            raise OutcomeUnknown(operation.database, reason) from error
+
+    async def _begin(self, key: str, database_id: str) -> Erased:
         """Record the erasure of the existing database with this name or id, or else of a deleted one.
 
         An id that has only objects in cold storage counts as deleted. No undelete may run meanwhile. With
@@ -144,7 +159,7 @@ class Eraser:
         store, now = await self._cold.open_for_deletion(self._settings.cold_store_of(key))
         return await asyncio.to_thread(archives.is_leftover, store, key, now)
 
-    async def wait_and_report(self, erased: Erased) -> Erasure:
+    async def _wait_and_report(self, erased: Erased) -> Erasure:
         """Wait a limited time for the places that can be reached, and return what remains."""
         until = boottime() + limits.ERASE_WAIT_SECONDS
         await self._schedule_due_places()

@@ -10,6 +10,7 @@ import msgspec
 
 from raylite.actors.cold.erasure import list_fork_ids
 from raylite.actors.registry.catalogue.catalogue import Catalogue
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.erasure.store import COLD_STORAGE, Erased, ErasureStore, to_json
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.removal import ColdStorageRemover
@@ -73,6 +74,7 @@ class Remains:
         tombstones = await self._catalogue.find_tombstones(database_ids)
         return {follower for one in tombstones for follower in member_follower_names(one.members)}
 
+    @handles(ListDeletedDatabases, Needs.CURRENT_SYSTEM)
     async def list_deleted(self, listing: ListDeletedDatabases) -> DeletedPage:
         """Return the databases that can be undeleted, and those whose erasure is not complete."""
         waiting = await self._run("SELECT DISTINCT place FROM erasure_steps WHERE place GLOB 'follower:*'")

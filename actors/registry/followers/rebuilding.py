@@ -89,7 +89,7 @@ class DatabaseRebuilder:
         """Return the log position from which a database that has lost its quorum will continue.
 
         First copy to cold storage the entries that only the longest surviving log has, because they may have
-        been acknowledged. `present` has the followers on live nodes. See `Registry.recover`.
+        been acknowledged. `present` has the followers on live nodes. See `RecoverDatabase`.
         """
         if not self._settings.cold:
             raise NotAllowed(

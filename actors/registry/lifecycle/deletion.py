@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.lifecycle.hibernation import quiesce_primary
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
+from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.database_limits import check_not_protected
 from raylite.protocol.errors import DatabaseNotFound, Error, NotChanged
+from raylite.protocol.operations import DeleteDatabase
 from raylite.protocol.query import Statement
 from raylite.protocol.system import primary_actor_name
 from raylite.runtime.platform.machine import boottime
@@ -25,8 +28,9 @@ from raylite.runtime.ports.cluster import Cluster
 class DatabaseDeleter:
     """Deletes databases: replaces their catalogue entries with tombstones, and stops their actors.
 
-    `FollowerDataRemover` and `ColdStorageRemover` remove their data later. `is_fully_archived` tells whether
-    cold storage has the last writes of a database that is not active. It is None if cold storage is off.
+    `FollowerDataRemover` and `ColdStorageRemover` remove their data later, and `remove_soon` announces that work.
+    `is_fully_archived` tells whether cold storage has the last writes of a database that is not active. It is None if
+    cold storage is off.
     """
 
     def __init__(
@@ -36,6 +40,8 @@ class DatabaseDeleter:
         cluster: Cluster,
         clock_us: Callable[[], int],
         waker: DatabaseWaker,
+        publisher: RoutePublisher,
+        remove_soon: Callable[[], None],
         is_fully_archived: Callable[[DatabaseEntry], Awaitable[bool]] | None,
     ) -> None:
         self._databases = databases
@@ -43,10 +49,30 @@ class DatabaseDeleter:
         self._cluster = cluster
         self._get_unix_time_us = clock_us
         self._waker = waker
+        self._publisher = publisher
+        self._remove_soon = remove_soon
         self._is_fully_archived = is_fully_archived
 
-    async def delete(self, name: str, database_id: str, *, force: bool = False) -> None:
-        """Delete a database once cold storage has its last writes. See `Registry.delete`."""
+    @handles(DeleteDatabase, Needs.CURRENT_SYSTEM)
+    async def delete(self, operation: DeleteDatabase) -> None:
+        """Delete a database once cold storage has its last writes.
+
+        Raises:
+            NotChanged: The upload did not finish in time, and `force` is false.
+        """
+        async with self.deleting():
+            await self._delete(operation.database, operation.database_id, force=operation.force)
+
+    @contextlib.asynccontextmanager
+    async def deleting(self) -> AsyncGenerator[None]:
+        """Withdraw the route of a database that the block deletes, and have its data removed."""
+        try:
+            yield
+        finally:
+            self._remove_soon()  # also after an unknown outcome
+        await self._publisher.publish_pending_changes()
+
+    async def _delete(self, name: str, database_id: str, *, force: bool) -> None:
         deadline = boottime() + limits.LAST_UPLOAD_SECONDS
         while True:
             seen = await self._databases.get(name, database_id)

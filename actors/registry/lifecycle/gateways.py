@@ -10,11 +10,13 @@ from typing import Final
 import msgspec
 
 from raylite.actors.registry.catalogue.gateways import GatewayStore
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.protocol.status import SystemOverview
 from raylite.protocol.system import FollowerLocation, NodeSuitability, Settings
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
+from raylite.runtime.ports.registry import GetKeptGateways, KeepGateways
 
 START_INTERVAL_SECONDS: Final = 15.0
 """The shortest time between two starts of one gateway, whose process may be unable to start."""
@@ -42,12 +44,14 @@ class GatewayKeeper:
         self._may_have_work = True
         self._wanted_names: tuple[str, ...] = ()
 
-    async def kept(self, port: int) -> GatewayOptions | None:
-        """Return the options that are recorded for a port, or None."""
-        return (await self._store.options_by_port()).get(port)
+    @handles(GetKeptGateways, Needs.QUORUM)
+    async def kept(self, operation: GetKeptGateways) -> GatewayOptions | None:
+        return (await self._store.options_by_port()).get(operation.port)
 
-    async def keep(self, port: int, options: GatewayOptions | None) -> None:
+    @handles(KeepGateways, Needs.QUORUM)
+    async def keep(self, operation: KeepGateways) -> None:
         """Record the options for a port, or withdraw them. Afterwards no gateway starts with earlier options."""
+        port, options = operation.port, operation.options
         async with self._lock:
             self._may_have_work = True  # even a write that raises may have committed
             self._started_at.clear()

@@ -10,7 +10,9 @@ from typing import Final
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_always_on_replicas
+from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.service.service import ActorService
 from raylite.policies.placement.hosts import guest_count_to_evict
 from raylite.protocol import limits
@@ -22,6 +24,7 @@ from raylite.protocol.system import Settings, database_of_actor, primary_actor_n
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.tasks import SpawnTaskCallback
 from raylite.runtime.ports.cluster import Cluster
+from raylite.runtime.ports.registry import HibernateIfIdle
 
 MIN_IDLE_SECONDS_BEFORE_EVICTION: Final = 0.25
 """Minimum idle time before a host evicts a primary or replica. The client that woke it may still be connecting."""
@@ -50,6 +53,7 @@ class Hibernator:
         self,
         databases: DatabaseEntryStore,
         reconciler: DatabaseActorReconciler,
+        publisher: RoutePublisher,
         cluster: Cluster,
         settings: Settings,
         spawn: SpawnTaskCallback,
@@ -57,6 +61,7 @@ class Hibernator:
     ) -> None:
         self._databases = databases
         self._reconciler = reconciler
+        self._publisher = publisher
         self._cluster = cluster
         self.hibernate_after_seconds = settings.hibernate_seconds
         self._upload_seconds = settings.config.upload_seconds
@@ -65,6 +70,14 @@ class Hibernator:
         self._closing_by_host: dict[str, set[str]] = {}
         self._slots_by_host: dict[str, asyncio.Semaphore] = {}
         self._retry_times_by_host: dict[str, dict[str, float]] = {}
+
+    @handles(HibernateIfIdle, Needs.QUORUM)
+    async def hibernate_on_request(self, operation: HibernateIfIdle) -> bool:
+        entry = self._databases.awake_databases.find_by_id(operation.database_id)
+        if entry is None or not await self.hibernate_if_idle(entry):
+            return False
+        await self._publisher.publish_pending_changes()
+        return True
 
     async def hibernate_if_idle(self, entry: DatabaseEntry) -> bool:
         """Hibernate a database if it has been idle for `hibernate_after_seconds`. Return whether it hibernated."""

@@ -7,16 +7,19 @@ import contextlib
 import msgspec
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.lifecycle.relocation import Relocator
 from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
+from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.policies.failover import Urgency
-from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
+from raylite.policies.placement.location import describe_entry
+from raylite.protocol.catalogue import DatabaseEntry, DatabaseInfo, DatabaseState
 from raylite.protocol.errors import DatabaseExists, Error, NotChanged, Unreachable
-from raylite.protocol.names import checked_database_name
-from raylite.protocol.system import primary_actor_name
+from raylite.protocol.operations import RenameDatabase
+from raylite.protocol.system import Settings, primary_actor_name
 
 
 class DatabaseRenamer:
@@ -30,6 +33,8 @@ class DatabaseRenamer:
         locations: ActorLocations,
         balancer: PlacementBalancer,
         relocator: Relocator,
+        publisher: RoutePublisher,
+        settings: Settings,
     ) -> None:
         self._databases = databases
         self._reconciler = reconciler
@@ -37,11 +42,20 @@ class DatabaseRenamer:
         self._locations = locations
         self._balancer = balancer
         self._relocator = relocator
+        self._publisher = publisher
+        self._settings = settings
 
-    async def rename(self, name: str, database_id: str, new_name: str) -> DatabaseEntry:
-        """Rename a database, and return its new entry. See `Registry.rename`."""
-        if checked_database_name(new_name) == name:
-            return await self._databases.get(name, database_id)
+    @handles(RenameDatabase, Needs.CURRENT_SYSTEM)
+    async def rename(self, operation: RenameDatabase) -> DatabaseInfo:
+        """Rename a database.
+
+        Raises:
+            DatabaseExists: The new name is taken.
+            NotChanged: The primary cannot be stopped now.
+        """
+        name, database_id, new_name = operation.database, operation.database_id, operation.new_name
+        if new_name == name:
+            return describe_entry(await self._databases.get(name, database_id), self._settings)
         first, second = sorted((name, new_name))
         async with self._databases.lock_database_name(first), self._databases.lock_database_name(second):
             entry = await self._databases.get(name, database_id)
@@ -60,7 +74,8 @@ class DatabaseRenamer:
             for one in (name, new_name):
                 with contextlib.suppress(Error):  # it goes on in the background
                     await self._reconciler.reconcile(one, replicas=False)
-        return renamed
+        await self._publisher.publish_pending_changes()
+        return describe_entry(renamed, self._settings)
 
     async def _stop_primary(self, entry: DatabaseEntry) -> None:
         """Let transactions end, and stop the primary. Stopped before the commit, it never meets its successor."""

@@ -1,4 +1,4 @@
-"""Wakes databases on request."""
+"""Wakes databases, and starts their on-demand replicas, on request."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import asyncio
 from typing import Final
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler, has_always_on_replicas
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Overloaded, Unreachable
 from raylite.runtime.platform.tasks import SpawnTaskCallback
+from raylite.runtime.ports.registry import StartReplica, Wake
 
 _DATABASE_WAKE_TIMEOUT_SECONDS: Final = 0.8 * limits.ACTOR_CALL_TIMEOUT_SECONDS
 """Time that a request waits for a database to wake.
@@ -41,8 +43,21 @@ class DatabaseWaker:
         self._pending: dict[str, WakeResultFuture] = {}
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_WAKES)
 
+    @handles(Wake, Needs.QUORUM)
+    async def wake_on_request(self, operation: Wake) -> DatabaseEntry:
+        return await self.wake(operation.name)
+
+    @handles(StartReplica, Needs.QUORUM)
+    async def start_replica(self, operation: StartReplica) -> None:
+        name, region = operation.name, operation.region
+        if (entry := self._databases.find_active_database(name)) and region in entry.on_demand_regions:
+            async with self._databases.lock_database_name(name):
+                entry = self._databases.find_active_database(name)
+                if entry and region in entry.on_demand_regions:
+                    await self._reconciler.start_hosted_replica(entry, region)
+
     async def wake(self, name: str, *, briefly: bool = False) -> DatabaseEntry:
-        """Start a hibernating database's primary, and return its catalogue entry. See `Registry.wake`.
+        """Start a hibernating database's primary, and return its catalogue entry. See `Wake`.
 
         With `briefly`, the database will soon hibernate again, so automatic placement puts it in a shared host
         actor instead of starting processes for it.

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
@@ -18,6 +19,7 @@ from raylite.protocol.catalogue import DatabaseState, RoutingTable
 from raylite.protocol.errors import Error
 from raylite.protocol.system import ROUTING_ACTOR_NAME, database_of_actor
 from raylite.runtime.ports.cluster import Cluster
+from raylite.runtime.ports.registry import PublishRoutingTable
 from raylite.runtime.ports.standby import StandbyLink
 
 _ROUTE_UPDATE_COALESCE_SECONDS: Final = 0.1
@@ -94,6 +96,10 @@ class RoutePublisher:
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.ACTOR_CALL_TIMEOUT_SECONDS):
                 await self.publish(whole=False)
+
+    @handles(PublishRoutingTable, Needs.QUORUM)
+    async def publish_on_request(self, _: PublishRoutingTable) -> None:
+        await self.publish()
 
     async def publish(self, *, whole: bool = True) -> None:
         """Send all routes to the routing actor, or only the changed routes if `whole` is false.

@@ -17,6 +17,7 @@ from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.hibernation import MIN_IDLE_SECONDS_BEFORE_EVICTION, Hibernator
@@ -48,6 +49,7 @@ from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.platform.work_queue import Job, WorkQueue
 from raylite.runtime.ports.cluster import Cluster
+from raylite.runtime.ports.registry import ExpandFollowers, RepairFollowers
 
 _DATABASES_PER_CATALOGUE_READ: Final = 256
 _REPLACEMENT_WAIT_SECONDS: Final = 3 * limits.ACTOR_CALL_TIMEOUT_SECONDS
@@ -167,8 +169,15 @@ class FollowerReconciler:
         self._has_follower_recovered |= not followers <= self._working
         self._working = followers
 
-    async def hurry(self, request_id: str, follower: str, other: str) -> FollowerRepairProgress:
-        """Start or poll an operator's request. See `RegistryMethods.repair_followers`."""
+    @handles(ExpandFollowers, Needs.QUORUM)
+    async def expand(self, _: ExpandFollowers) -> list[str]:
+        region_sets = await self._databases.catalogue.follower_region_sets()
+        return await self._node_monitor.expand_followers_to_more_nodes(region_sets)
+
+    @handles(RepairFollowers, Needs.QUORUM)
+    async def hurry(self, operation: RepairFollowers) -> FollowerRepairProgress:
+        """Start or poll an operator's request."""
+        request_id, follower, other = operation.request_id, operation.follower, operation.other
         if request_id not in self._requests:
             sites = [site for site in self._node_monitor.follower_locations if site.follower == follower]
             if not follower:

@@ -11,6 +11,8 @@ from typing import Final, TypeVar
 
 from raylite.actors.migrations import restricted_sql
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.catalogue.gate import CatalogueGate
+from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.usage import store
 from raylite.actors.registry.usage.queries import build_statement
 from raylite.actors.registry.usage.sizes import list_sizes
@@ -22,6 +24,7 @@ from raylite.protocol.operations import ListSizes, SizePage
 from raylite.runtime.platform.work_queue import WorkQueue
 from raylite.runtime.ports.actors import UsageReporter
 from raylite.runtime.ports.cluster import Cluster
+from raylite.runtime.ports.registry import CollectUsage, ReadUsage
 
 ResultT = TypeVar("ResultT")
 
@@ -36,12 +39,14 @@ class UsageCollector:
     def __init__(
         self,
         databases: DatabaseEntryStore,
+        gate: CatalogueGate,
         cluster: Cluster,
         host_names: Callable[[], Iterable[str]],
         clock_us: Callable[[], int],
     ) -> None:
         self._catalogue = databases.catalogue
         self._awake = databases.awake_databases
+        self._gate = gate
         self._cluster = cluster
         self._host_names = host_names
         self._clock_us = clock_us
@@ -116,8 +121,14 @@ class UsageCollector:
                 errors.append(error)
         return True
 
-    async def read(self, queries: Sequence[UsageQuery]) -> list[UsageRows]:
-        """Collect the current usage, and run queries that all concern the same databases."""
+    @handles(CollectUsage, Needs.NOTHING)
+    async def collect_before_stop(self, _: CollectUsage) -> None:
+        if self._gate.is_open:  # a stop must not wait for the catalogue
+            await self.collect()
+
+    @handles(ReadUsage, Needs.QUORUM)
+    async def read(self, operation: ReadUsage) -> list[UsageRows]:
+        queries = operation.queries
 
         async def collect_and_read() -> list[UsageRows]:
             actors = await self.collect(queries[0].database_ids)
@@ -127,6 +138,7 @@ class UsageCollector:
 
         return await self._in_turn(collect_and_read)
 
+    @handles(ListSizes, Needs.CURRENT_SYSTEM)
     async def list_sizes(self, listing: ListSizes) -> SizePage:
         """List or rank databases by their stored usage."""
 

@@ -6,10 +6,10 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 from tests.support.http_server import local_gateway
+from tests.support.registry import intercept
 
 import raylite
 from raylite.actors.registry.lifecycle.relocation import Relocator
-from raylite.actors.registry.registry import Registry
 from raylite.client.catalogue import choose_admin
 from raylite.protocol import operations as ops
 from raylite.protocol.hosting import PlacementMode
@@ -329,7 +329,7 @@ def get_access(send, db):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ops.all_operations(), ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", ops.admin_operations(), ids=lambda kind: kind.__name__)
 def test_operation(kind, send, db):
     CHECKS[kind](send, db)
 
@@ -383,17 +383,17 @@ def test_operation_spares_the_next_database_of_the_name(send, db):
 @pytest.fixture
 def faults(monkeypatch):
     """The errors that the registry's next operations raise. It performs one that ends in `Unreachable`."""
-    errors, administer = [], Registry.administer
+    errors = []
 
-    async def faulty(self, operation):
+    async def faulty(perform, operation):
         if errors and not isinstance(errors[0], raylite.Unreachable):
             raise errors.pop(0)
-        result = await administer(self, operation)
+        result = await perform(operation)
         if errors:
             raise errors.pop(0)
         return result
 
-    monkeypatch.setattr(Registry, "administer", faulty)
+    intercept(monkeypatch, ops.AdminOperation, faulty)
     return errors
 
 

@@ -6,7 +6,9 @@ import pytest
 
 import raylite
 from raylite.client.process import process
+from raylite.protocol.operations import SetReadReplication
 from raylite.router.background import background
+from raylite.runtime.ports.registry import LookUp
 
 
 @pytest.fixture(scope="module")
@@ -48,8 +50,12 @@ def test_administrative_call_compares_the_id(old, method):
 def test_change_of_replication_compares_the_id(old):
     _, database_id, _ = old
     with pytest.raises(raylite.DatabaseNotFound):
-        background.run(process.peers.registry_proxy(60).replicate("shop", "disabled", database_id))
-    assert background.run(process.peers.registry_proxy(60).lookup("shop")).replication == "auto"
+        background.run(
+            process.peers.registry.perform(
+                SetReadReplication("disabled", database="shop", database_id=database_id)
+            )
+        )
+    assert background.run(process.peers.registry.perform(LookUp("shop"), seconds=60)).replication == "auto"
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from raylite.client import catalogue, lifecycle, moments, regions
 from raylite.client.process import process
 from raylite.gateway import gateway
 from raylite.protocol.errors import DatabaseNotFound, InvalidName, ParameterError
+from raylite.protocol.operations import CreateDatabase
 from raylite.router.background import background
 
 
@@ -110,7 +111,7 @@ def test_replica_region_without_nodes_gives_a_warning(shop):
 
 @pytest.mark.slow
 def test_database_stored_with_a_mistyped_region_still_works(shop):
-    background.run(process.peers.call("registry", "create", "earlier", "", "", "wuer"))
+    background.run(process.peers.registry.perform(CreateDatabase("earlier", "", "wuer")))
     raylite.connect("earlier").exec("CREATE TABLE t(a); INSERT INTO t VALUES (1)")
     catalogue.delete_database("earlier")
     catalogue.undelete_database("earlier")

@@ -22,6 +22,7 @@ from raylite.protocol.errors import Error, NotAllowed, Unreachable
 from raylite.protocol.gateways import GatewayOptions, gateway_name
 from raylite.protocol.system import Node
 from raylite.router.background import background
+from raylite.runtime.ports.registry import GetKeptGateways
 
 NODES = [Node("a", "enam", address="192.0.2.1"), Node("b", "weur", address="192.0.2.2")]
 OPTIONS = GatewayOptions("0.0.0.0", 80, "")
@@ -60,7 +61,7 @@ def serve(options, every_node=True):
 
 
 def kept():
-    return background.run(process.peers.registry_proxy().kept_gateways(80))
+    return background.run(process.peers.registry.perform(GetKeptGateways(80)))
 
 
 @pytest.mark.slow

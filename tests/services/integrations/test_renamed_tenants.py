@@ -5,17 +5,19 @@ from itertools import count
 
 import pytest
 from tests.support.http_server import serving_gateway
+from tests.support.registry import intercept
 
 import raylite
 from raylite import migrations
-from raylite.actors.registry.registry import Registry
 from raylite.client import matching
 from raylite.integrations.migrations import rollout
 from raylite.integrations.ray_data import fan_out
 from raylite.protocol import limits
+from raylite.protocol.operations import RenameDatabase
 from raylite.protocol.query import Statement
 from raylite.router.background import background
 from raylite.runtime.ports import listing
+from raylite.runtime.ports.registry import ListEntries
 
 _numbers = count()
 
@@ -129,16 +131,16 @@ def test_tenant_that_keeps_being_renamed_fails(gateway, tmp_path, monkeypatch):
 def test_rename_between_two_pages_neither_hides_nor_repeats_a_tenant(gateway, monkeypatch, old, new):
     fleet = Fleet(gateway, "name")
     ids = {raylite.connect(fleet.prefix + one).info().database_id for one in "ab"}
-    pending, list_page = [(fleet.prefix + old, fleet.prefix + new)], Registry.list_database_page
+    pending = [RenameDatabase(fleet.prefix + new, database=fleet.prefix + old)]
 
-    async def list_and_rename(registry, *arguments):
-        page = await list_page(registry, *arguments)
+    async def list_and_rename(perform, operation):
+        page = await perform(operation)
         if pending:
-            await registry.rename(*pending.pop())
+            await perform(pending.pop())
         return page
 
     monkeypatch.setattr(listing, "DATABASES_PER_LISTING_PAGE", 1)
-    monkeypatch.setattr(Registry, "list_database_page", list_and_rename)
+    intercept(monkeypatch, ListEntries, list_and_rename)
     matches = background.run(matching.matching_databases(fleet.pattern, None))
     assert not pending
     assert sorted(one.database_id for one in matches) == sorted(ids)
@@ -148,16 +150,16 @@ def test_rename_between_two_pages_neither_hides_nor_repeats_a_tenant(gateway, mo
 def test_listing_finds_a_database_that_takes_a_listed_name(gateway, monkeypatch):
     fleet = Fleet(gateway, "name")
     ids = {raylite.connect(fleet.prefix + one).info().database_id for one in "ab"}
-    pending, list_page = [("a", "c"), ("b", "a")], Registry.list_database_page
+    pending = [RenameDatabase(fleet.prefix + new, database=fleet.prefix + old) for old, new in ("ac", "ba")]
 
-    async def list_and_rename(registry, *arguments):
-        page = await list_page(registry, *arguments)
+    async def list_and_rename(perform, operation):
+        page = await perform(operation)
         while pending:
-            await registry.rename(*(fleet.prefix + one for one in pending.pop(0)))
+            await perform(pending.pop(0))
         return page
 
     monkeypatch.setattr(listing, "DATABASES_PER_LISTING_PAGE", 1)
-    monkeypatch.setattr(Registry, "list_database_page", list_and_rename)
+    intercept(monkeypatch, ListEntries, list_and_rename)
     matches = background.run(matching.matching_databases(fleet.pattern, None))
     assert [one.name for one in matches] == [fleet.prefix + one for one in "ac"]
     assert {one.database_id for one in matches} == ids

@@ -36,9 +36,11 @@ from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Corrupt, Error, NotAllowed, Unavailable
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.listing import list_databases
+from raylite.runtime.ports.registry import HibernateIfIdle, LookUp
 
 TENANTS, BUSY_TENANTS = 300, 8
 OPTIONS = {"config": Config(placement="shared"), "limits": backlog.LIMITS}
@@ -86,8 +88,8 @@ class Campaign:
     # The tenants
 
     async def create(self, name):
-        await self.driver.peers.call(
-            "registry", "create", name, self.chance.choice(REGIONS), "", "disabled", seconds=60
+        await self.driver.peers.registry.perform(
+            CreateDatabase(name, self.chance.choice(REGIONS), "disabled"), seconds=60
         )
         self.databases[name] = await self.driver.connect(name)
         await self.databases[name].exec("CREATE TABLE t (n, x)")
@@ -104,7 +106,7 @@ class Campaign:
         async with asyncio.timeout(120):
             while not (await self.driver.entry(name)).is_hibernating:
                 with suppress(Error):
-                    await self.driver.peers.call("registry", "hibernate_if_idle", self.id_of(name))
+                    await self.driver.peers.registry.perform(HibernateIfIdle(self.id_of(name)))
                 await asyncio.sleep(0.2)
 
     async def keep_writing(self, names):
@@ -124,7 +126,9 @@ class Campaign:
                 await self.write(name)
                 if self.chance.random() < 0.5:
                     self.deleted[name] = self.loop.now
-                    await self.driver.peers.call("registry", "delete", name, self.id_of(name))
+                    await self.driver.peers.registry.perform(
+                        DeleteDatabase(database=name, database_id=self.id_of(name)), seconds=10.0
+                    )
 
     # The operator
 
@@ -292,7 +296,7 @@ class Campaign:
             if name in asleep:
                 found = await asyncio.to_thread(self._read_archive, ids[name])
             else:
-                await driver.peers.call("registry", "lookup", name)
+                await driver.peers.registry.perform(LookUp(name))
                 found = {n for (n,) in (await (await driver.connect(name)).execute("SELECT n FROM t")).rows}
             rows = self.rows[name]
             assert not {n for n, (_, done) in rows.items() if done < start} - found, f"{name} has lost rows"

@@ -25,6 +25,7 @@ from raylite.protocol import operations as ops
 from raylite.protocol.config import Config
 from raylite.protocol.errors import DatabaseNotFound, Error, NotAllowed, OutcomeUnknown, Unavailable
 from raylite.runtime.platform.retry import retry
+from raylite.runtime.ports.registry import LookUp
 
 DAY_US = 86_460 * 10**6
 RETENTION_DAYS = 4
@@ -152,7 +153,7 @@ class Campaign:
     async def find(self, key):
         """Return the entry of an id or a name, or None."""
         with suppress(DatabaseNotFound):
-            return await retry(lambda: self.driver.peers.call("registry", "lookup", key), PATIENCE)
+            return await retry(lambda: self.driver.peers.registry.perform(LookUp(key)), PATIENCE)
 
     async def open(self, tenant):
         entry = await self.find(tenant.database_id)

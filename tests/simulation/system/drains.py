@@ -15,6 +15,7 @@ from raylite.protocol.errors import Unreachable
 from raylite.protocol.status import DrainStatus
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.registry import LookUp, StartDrain
 
 NODE, FOLLOWER = "node-0", "follower:0"
 
@@ -41,14 +42,14 @@ async def populated(system, driver, **placements):
 
 
 async def members(driver, name):
-    return member_follower_names((await ask(driver, "lookup", name)).members)
+    return member_follower_names((await ask(driver, LookUp(name))).members)
 
 
 async def hibernate(system, driver, name):
-    registry, entry = system.service(REGISTRY_ACTOR_NAME), await ask(driver, "lookup", name)
+    registry, entry = system.service(REGISTRY_ACTOR_NAME), await ask(driver, LookUp(name))
     registry.hibernate_now = lambda: registry._hibernator.hibernate(entry, 0.1, compacts=True)
     await asyncio.sleep(0.2)
-    assert await ask(driver, "hibernate_now")
+    assert await driver.peers.call(REGISTRY_ACTOR_NAME, "hibernate_now", seconds=60.0)
 
 
 def on_node(system, node=NODE):
@@ -60,7 +61,7 @@ async def start_drain(driver, node):
     async with asyncio.timeout(60):
         while True:
             with contextlib.suppress(Unreachable):
-                return await ask(driver, "start_node_drain", node)
+                return await ask(driver, StartDrain(node))
             await asyncio.sleep(0.1)
 
 

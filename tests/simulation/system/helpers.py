@@ -15,9 +15,11 @@ from raylite.actors.follower.follower import Follower
 from raylite.client.database import AsyncDatabase
 from raylite.client.statements import AsyncPast
 from raylite.protocol import errors
+from raylite.protocol.operations import DeleteDatabase, UndeleteDatabase
 from raylite.protocol.quorum import Member, Members
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.protocol.system import primary_actor_name
 from raylite.runtime.platform import machine
+from raylite.runtime.ports.registry import RecoverDatabase, StartDrain
 
 
 def played(scenario: Scenario, seed: int = 1, **options: Any) -> None:
@@ -95,7 +97,7 @@ def give_up(system: System, follower: str, database: str) -> None:
 async def replace_primary(system, driver, database, event):
     """Cause an event that stops the primary of "shop", and return the database's handle afterwards."""
     name = primary_actor_name("shop")
-    call = partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0)
+    call = partial(driver.peers.registry.perform, seconds=90.0)
     actor, first = system.find(name)
     match event:
         case "crash":
@@ -105,17 +107,17 @@ async def replace_primary(system, driver, database, event):
         case "placement":
             await database.set_placement("shared" if actor.name == name else "dedicated")
         case "undelete":
-            await call("delete", "shop")
-            await call("undelete", "shop")
+            await call(DeleteDatabase(database="shop"))
+            await call(UndeleteDatabase(database="shop"))
             database = await driver.connect("shop")
         case "drain":
-            await call("start_node_drain", actor.node.name)
+            await call(StartDrain(actor.node.name))
             await asyncio.sleep(30)
         case "recovery":
             await database.span()
             for one in core_of(system).members.current[:3]:
                 give_up(system, one.follower, database._executor.database_id)
-            await call("recover", "shop", ())
+            await call(RecoverDatabase("shop", ()))
         case _:
             assert event == "hibernation"
     await until(lambda: system.service(name) is not first)

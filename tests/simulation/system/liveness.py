@@ -17,6 +17,7 @@ from tests.simulation.system.sleep import sleep_often
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.operations import CreateDatabase
 
 OPTIONS = {"regions": ["enam"] * 5, "config": Config(placement="shared"), "rest_seconds": 3600.0}
 SERVICE_SECONDS = 90.0
@@ -58,12 +59,12 @@ class Campaign:
         actor, service = self.system.find(name)
         return service if actor.name == name else actor.service.guest_supervisor._assigned_guests[name]
 
-    async def ask(self, method, *arguments):
-        return await self.client.peers.call("registry", method, *arguments)
+    async def ask(self, operation):
+        return await self.client.peers.registry.perform(operation, limits.ACTOR_CALL_TIMEOUT_SECONDS)
 
     async def create(self, name, replication="disabled", placement="auto"):
         with contextlib.suppress(Error):  # `connect` tries again
-            await self.ask("create", name, "enam", "", replication, "", None, "", placement)
+            await self.ask(CreateDatabase(name, "enam", replication, placement))
         database = await self.client.connect(name)
         await self.retry(lambda: database.prepare("CREATE TABLE IF NOT EXISTS t (n, note)").run(timeout=5))
         self.acknowledged[name] = set()

@@ -10,6 +10,7 @@ from raylite.actors.registry.placement import balancer
 from raylite.policies.placement import hosts as host_placement
 from raylite.protocol.config import Config
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 SHARED = Config(placement="shared")
@@ -29,12 +30,16 @@ def dedicated(system):
     return sorted(name for name in system.actors if name.startswith(("primary:", "replica:")))
 
 
-async def ask(driver, method, *arguments):
-    return await driver.peers.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=60.0)
+async def registry_status(driver):
+    return await driver.peers.call(REGISTRY_ACTOR_NAME, "status", seconds=60.0)
+
+
+async def ask(driver, operation):
+    return await driver.peers.registry.perform(operation, seconds=60.0)
 
 
 async def created(driver, name, replication="disabled", placement="auto"):
-    await ask(driver, "create", name, "enam", "", replication, "", None, "", placement)
+    await ask(driver, CreateDatabase(name, "enam", replication, placement))
     async with asyncio.timeout(20):
         return await prepared(driver, name)
 

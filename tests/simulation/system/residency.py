@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from functools import partial
 from random import Random
 
 from tests.simulation.system.system import REGIONS
@@ -11,6 +12,14 @@ from raylite.client.handles import open_database_handle
 from raylite.policies.placement.location import LocationRequest
 from raylite.protocol.errors import Error, OutcomeUnknown
 from raylite.protocol.jurisdictions import find_jurisdiction, id_suffix_of
+from raylite.protocol.operations import (
+    DeleteDatabase,
+    SetLocation,
+    SetPlacement,
+    SetReadReplication,
+    UndeleteDatabase,
+)
+from raylite.runtime.ports.registry import GetLocation, GetOrCreateDatabase
 
 MARKER = "kept-within-its-regions"
 DURABILITIES = ("region", "multi-region")
@@ -25,7 +34,7 @@ async def retried(work):
 
 async def created(driver, name, where, hint=""):
     entry = await retried(
-        lambda: driver.peers.registry_proxy().get_or_create_database(name, hint, "enam", "auto", where)
+        lambda: driver.peers.registry.perform(GetOrCreateDatabase(name, hint, "enam", "auto", where))
     )
     database = open_database_handle(driver._runtime, entry, driver.region)
     table = f"CREATE TABLE IF NOT EXISTS t (n INTEGER, marker AS ('{MARKER}' || n) STORED)"
@@ -69,9 +78,8 @@ async def wander(driver, name, chance):
     for _ in range(2):
         await asyncio.sleep(chance.uniform(0.5, 6))
         with contextlib.suppress(Error):
-            await driver.peers.registry_proxy().relocate(
-                name, "", chance.choice(REGIONS), chance.choice(DURABILITIES)
-            )
+            move = SetLocation(chance.choice(REGIONS), chance.choice(DURABILITIES), database=name)
+            await driver.peers.registry.perform(move, seconds=10.0)
 
 
 class Resident:
@@ -84,7 +92,8 @@ class Resident:
         self._jurisdiction = self._chance.choice(("east", "east", "eu"))
 
     async def run(self, driver):
-        chance, registry, ledger = self._chance, driver.peers.registry_proxy(), self._ledger
+        chance, ledger = self._chance, self._ledger
+        perform = partial(driver.peers.registry.perform, seconds=10.0)
         self._driver = driver
         self._allowed = find_jurisdiction(
             self._system.settings.config.jurisdictions, self._jurisdiction
@@ -102,14 +111,13 @@ class Resident:
                 await session.prepare("SELECT n FROM t").run(timeout=5.0)
                 match chance.choice(("move", "move", "fork", "past", "replace", "replicate", "place")):
                     case "move":
-                        await registry.relocate(
-                            ledger.name, "", chance.choice(REGIONS), chance.choice(DURABILITIES)
-                        )
+                        where = chance.choice(REGIONS), chance.choice(DURABILITIES)
+                        await perform(SetLocation(*where, database=ledger.name))
                     case "fork":
                         await database.fork(f"resident-{number}")
                         check_stays_in(self._system, self._jurisdiction)
-                        await registry.delete(f"resident-{number}")
-                        await registry.undelete(f"resident-{number}")
+                        await perform(DeleteDatabase(database=f"resident-{number}"))
+                        await perform(UndeleteDatabase(database=f"resident-{number}"))
                     case "past":
                         await (
                             (await database.at(session.bookmark, anywhere=True))
@@ -122,9 +130,13 @@ class Resident:
                             f"primary:{ledger.name}", "replace_follower", *pair, seconds=10.0
                         )
                     case "replicate":
-                        await registry.replicate(ledger.name, chance.choice(("auto", *REGIONS)))
+                        await perform(
+                            SetReadReplication(chance.choice(("auto", *REGIONS)), database=ledger.name)
+                        )
                     case _:
-                        await registry.set_placement(ledger.name, chance.choice(("dedicated", "shared")))
+                        await perform(
+                            SetPlacement(chance.choice(("dedicated", "shared")), database=ledger.name)
+                        )
             check_stays_in(self._system, self._jurisdiction)
             await asyncio.sleep(chance.uniform(0, 3))
 
@@ -135,9 +147,7 @@ class Resident:
         async def check():
             nonlocal status
             for name in ("shop", self._ledger.name):
-                while (status := await self._driver.peers.registry_proxy().location_status(name))[
-                    0
-                ].moving_to:
+                while (status := await self._driver.peers.registry.perform(GetLocation(name)))[0].moving_to:
                     await asyncio.sleep(1.0)
             rows = await self._database.prepare("SELECT n FROM t").raw()
             self._ledger.check([n for (n,) in rows], "the end", self._ledger.acknowledged)

@@ -13,6 +13,8 @@ from raylite.actors.cold import names
 from raylite.actors.registry.lifecycle import removal
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error
+from raylite.protocol.operations import CreateDatabase
+from raylite.runtime.ports.registry import HibernateIfIdle, WaitUntilReady
 
 DAY = 86_400
 RETENTION_DAYS = 4
@@ -37,7 +39,7 @@ class ShortRetention(System):
 def aged(use, seed=1):
     async def use_when_ready(system, driver):
         await until(lambda: system.service("registry"))
-        await driver.peers.call("registry", "ready")
+        await driver.peers.registry.perform(WaitUntilReady())
         await use(system, driver)
 
     used(use_when_ready, seed=seed, kind=ShortRetention, limits=LIMITS, config=Config(placement="shared"))
@@ -51,7 +53,7 @@ async def pass_days(system, days, seconds=4.0):
 
 
 async def create(driver, name):
-    await driver.peers.call("registry", "create", name, "enam", "", "disabled", seconds=60)
+    await driver.peers.registry.perform(CreateDatabase(name, "enam", "disabled"), seconds=60)
     database = await driver.connect(name)
     await database.exec("CREATE TABLE t (v); CREATE INDEX by_value ON t (v); INSERT INTO t VALUES ('kept')")
     return database
@@ -78,7 +80,7 @@ async def hibernate(driver, name):
     async with asyncio.timeout(120):
         while not (entry := await driver.entry(name)).is_hibernating:
             with suppress(Error):
-                await driver.peers.call("registry", "hibernate_if_idle", entry.database_id)
+                await driver.peers.registry.perform(HibernateIfIdle(entry.database_id))
             await asyncio.sleep(0.2)
 
 

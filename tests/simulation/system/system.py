@@ -51,6 +51,7 @@ from raylite.protocol.config import DEFAULT_CONFIG, Config
 from raylite.protocol.errors import DatabaseExists, Error, Unreachable
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
 from raylite.protocol.jurisdictions import parse_jurisdictions
+from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.regions import Regions
 from raylite.protocol.replication import messages as m
@@ -70,6 +71,7 @@ from raylite.protocol.system import Node as Named
 from raylite.runtime.platform import machine
 from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.registry import LookUp
 from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON, make_actor_proxy, route_calls_through_host
 from raylite.runtime.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 
@@ -810,8 +812,9 @@ class Driver:
         while True:
             with contextlib.suppress(Error):
                 with contextlib.suppress(DatabaseExists):
-                    await self.peers.call(REGISTRY_ACTOR_NAME, "create", name, self.region, "", "auto")
-                found: DatabaseEntry = await self.peers.call(REGISTRY_ACTOR_NAME, "lookup", name)
+                    creation = CreateDatabase(name, self.region)
+                    await self.peers.registry.perform(creation, limits.ACTOR_CALL_TIMEOUT_SECONDS)
+                found: DatabaseEntry = await self.peers.registry.perform(LookUp(name))
                 return found
             await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
 

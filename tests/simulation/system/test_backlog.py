@@ -16,6 +16,7 @@ from raylite.actors.core import on_demand
 from raylite.actors.primary.log_reader import LogReader
 from raylite.protocol import limits
 from raylite.protocol.config import Config
+from raylite.protocol.operations import CreateDatabase
 
 pytestmark = pytest.mark.slow
 HOSTED = Config(placement="shared")
@@ -26,14 +27,8 @@ def outage_of(tenants):
         databases = {}
 
         async def create(name):
-            await driver.peers.call(
-                "registry",
-                "create",
-                name,
-                REGIONS[int(name[1:]) % 3],
-                "",
-                "disabled",
-                seconds=60,
+            await driver.peers.registry.perform(
+                CreateDatabase(name, REGIONS[int(name[1:]) % 3], "disabled"), seconds=60
             )
             databases[name] = await driver.connect(name)
             await databases[name].exec("CREATE TABLE t (x)")
@@ -119,7 +114,7 @@ def test_slow_takeover_is_neither_moved_nor_probed_with_reads():
         await driver.entry("first")
         # The catalogue's takeover would read its own log.
         region = "apac" if system.actors["registry"].node.region == "weur" else "weur"
-        await driver.peers.call("registry", "create", "shop", region, "", "disabled")
+        await driver.peers.registry.perform(CreateDatabase("shop", region, "disabled"))
         database = await driver.connect("shop")
         for number in range(6):
             await database.execute(f"CREATE TABLE t{number} (x)")

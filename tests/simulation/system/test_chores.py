@@ -10,6 +10,7 @@ from tests.simulation.system.chores import admin_of, places_with
 from tests.simulation.system.helpers import core_of, insert, played, rows, until, used
 from tests.simulation.system.room import play
 from tests.simulation.system.workload import prepared
+from tests.support.registry import request_name
 
 from raylite.actors.backup import positions
 from raylite.actors.cold import erasure
@@ -28,6 +29,7 @@ from raylite.protocol.errors import (
     Unreachable,
 )
 from raylite.runtime.ports import listing
+from raylite.runtime.ports.registry import RecordFork
 
 MARKER = "a-text-to-be-erased"
 SHARED = Config(placement="shared")
@@ -156,7 +158,7 @@ def test_backup_finds_a_database_that_is_renamed_meanwhile():
 
         async def call(actor, method, *arguments, **options):
             result = await driver.peers.call(actor, method, *arguments, **options)
-            if method.startswith("list_") and renames:
+            if request_name(method, arguments).startswith("list_") and renames:
                 await renames.pop()
             return result
 
@@ -321,14 +323,16 @@ def test_erasure_by_id_spares_the_catalogue_and_a_fork_that_is_being_created():
         parent_id = database._executor.database_id
         with pytest.raises(NotAllowed, match="catalogue"):
             await erase(driver, registry._catalogue_id)
-        fork_id, origin = await PrimaryCaller(driver._runtime, "shop", parent_id).fork("")
+        fork_id, origin = await PrimaryCaller(driver._runtime, "shop", parent_id).call(
+            lambda primary: primary.fork(parent_id, "")
+        )
         with pytest.raises(NotAllowed, match="being created"):
             await erase(driver, fork_id)
         # The fork is registered between the erasure's look at the catalogue and its first write.
         is_leftover = registry._eraser._is_leftover
 
         async def register_first(_):
-            await registry.create_fork("branch", parent_id, fork_id, origin, "auto", {})
+            await registry.perform(RecordFork("branch", parent_id, fork_id, origin, "auto", {}))
             return True
 
         registry._eraser._is_leftover = register_first
@@ -357,7 +361,7 @@ def test_erasure_follows_a_database_that_is_renamed_meanwhile_and_spares_its_nam
 
         async def rename_first(*arguments):
             registry._deleter.discard = discard
-            await registry.rename("shop", "store")
+            await registry.perform(ops.RenameDatabase("store", database="shop"))
             await discard(*arguments)
 
         registry._deleter.discard = rename_first

@@ -16,6 +16,7 @@ from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.protocol import operations as ops
 from raylite.protocol.config import Config
 from raylite.protocol.errors import DatabaseNotFound, NotChanged, Unreachable
+from raylite.runtime.ports.registry import LookUp, RecoverDatabase
 
 SHARED = Config(placement="shared")
 NO_AUDIT = {"IDLE_LOG_MEMBERSHIP_CHECK_SECONDS": 1e9}
@@ -140,7 +141,7 @@ def test_deletion_without_a_proof_is_refused_unless_it_is_forced(away):
         assert (await driver.entry("shop")).is_hibernating
         await admin_of(driver).send(ops.DeleteDatabase(force=True, database="shop"))
         with pytest.raises(DatabaseNotFound):
-            await driver.peers.call("registry", "lookup", "shop")
+            await driver.peers.registry.perform(LookUp("shop"))
 
     used(use, config=SHARED)
 
@@ -164,7 +165,7 @@ def test_deletion_publishes_the_writes_that_an_unfinished_recovery_has_rescued()
             fail,
         )
         system.bucket.error = None
-        await driver.peers.call("registry", "recover", "shop", seconds=60)
+        await driver.peers.registry.perform(RecoverDatabase("shop"), seconds=60)
         DatabaseRebuilder.upload_recovery_epoch_start = publish
         assert await delete_and_undelete(driver) == [1]
 

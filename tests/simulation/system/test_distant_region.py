@@ -19,6 +19,8 @@ from raylite.policies.session import SessionState
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import DatabaseNotFound
+from raylite.protocol.operations import DeleteDatabase
+from raylite.runtime.ports.registry import LookUp
 
 pytestmark = pytest.mark.slow
 
@@ -69,8 +71,8 @@ def test_gateway_soon_forgets_a_hibernating_database_and_does_not_wake_it():
     async def look_up(one, driver):
         find = GatewayDatabaseManager(driver._runtime, "enam").find_query_target
         await find("shop")
-        assert (await driver.peers.call("registry", "lookup", "shop")).is_hibernating
-        await driver.peers.call("registry", "delete", "shop")
+        assert (await driver.peers.registry.perform(LookUp("shop"))).is_hibernating
+        await driver.peers.registry.perform(DeleteDatabase(database="shop"))
         await asyncio.sleep(1)
         with pytest.raises(DatabaseNotFound):
             await find("shop")

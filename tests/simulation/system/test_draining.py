@@ -26,8 +26,10 @@ from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
+from raylite.protocol.operations import SetReadReplication
 from raylite.protocol.status import DrainStatus
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.runtime.ports.registry import GetOverview, LookUp, StartDrain, UndoDrain
 
 pytestmark = pytest.mark.slow
 
@@ -36,8 +38,8 @@ def test_drain_under_load_empties_the_node_and_no_write_fails():
     async def use(system, driver):
         *busy, idle = await populated(system, driver, own="dedicated", guest="shared", idle="auto")
         with everything_on_the_node(system):
-            await ask(driver, "replicate", "own", "enam")
-            await ask(driver, "replicate", "guest", "enam")
+            await ask(driver, SetReadReplication("enam", database="own"))
+            await ask(driver, SetReadReplication("enam", database="guest"))
         await insert(idle, 1)
         await hibernate(system, driver, "idle")
         assert on_node(system) == [
@@ -49,12 +51,12 @@ def test_drain_under_load_empties_the_node_and_no_write_fails():
             ROUTING_ACTOR_NAME,
         ]
         async with writing(*busy):
-            assert (await ask(driver, "start_node_drain", NODE)).databases == 4
+            assert (await ask(driver, StartDrain(NODE))).databases == 4
             await until(lambda: system.find("primary:idle"))
             assert "primary:idle" in system.guests, "a brief wake starts no process"
             await drained(driver, seconds=25.0)
             assert on_node(system) == []
-            overview = await ask(driver, "overview")
+            overview = await ask(driver, GetOverview())
             assert overview.drains == (DrainStatus(NODE),)
             assert (
                 FOLLOWER in overview.actors,
@@ -65,7 +67,7 @@ def test_drain_under_load_empties_the_node_and_no_write_fails():
                 2,
                 False,
             )
-            assert (await ask(driver, "lookup", "idle")).is_hibernating
+            assert (await ask(driver, LookUp("idle"))).is_hibernating
             assert FOLLOWER not in member_follower_names(system.members), "a new registry would look for it"
             assert {"replica:own:enam", "replica:guest:enam"} <= {*system.actors, *system.guests}
             system.power_off(NODE)
@@ -132,9 +134,9 @@ def test_nodes_drain_down_to_the_last_which_is_refused_and_undo_brings_one_back(
             for node in leaving:
                 await drained(driver, node)
         assert {actor.node.name for actor in system.actors.values()} == {last}
-        assert (await ask(driver, "start_node_drain", NODE)).done
+        assert (await ask(driver, StartDrain(NODE))).done
 
-        await ask(driver, "undo_node_drain", NODE)
+        await ask(driver, UndoDrain(NODE))
         with pytest.raises(DrainIncomplete, match="undone"):
             await drained(driver)
         await until(lambda: FOLLOWER in on_node(system))
@@ -142,7 +144,7 @@ def test_nodes_drain_down_to_the_last_which_is_refused_and_undo_brings_one_back(
         assert FOLLOWER in await members(driver, "later")
         system.drains[NODE] = True
         with pytest.raises(NotAllowed, match="Ray is draining"):
-            await ask(driver, "undo_node_drain", NODE)
+            await ask(driver, UndoDrain(NODE))
 
     used(use)
 
@@ -156,7 +158,7 @@ def test_open_transaction_has_a_bounded_time_to_finish():
 
     async def use(system, driver):
         short, long = await populated(system, driver, short="dedicated", long="shared")
-        await ask(driver, "start_node_drain", NODE)
+        await ask(driver, StartDrain(NODE))
         seconds = int(limits.DRAIN_TRANSACTION_SECONDS)
         ends = await asyncio.gather(
             transact(short, seconds), transact(long, 4 * seconds), return_exceptions=True
@@ -179,7 +181,7 @@ def test_primary_serves_until_its_next_node_has_the_database():
 
         prefetch.catch_up = slowly
         async with writing(*databases) as durations:
-            await ask(driver, "start_node_drain", NODE)
+            await ask(driver, StartDrain(NODE))
             await drained(driver)
         assert len(downloads) == 2
         assert all(downloads)
@@ -195,7 +197,7 @@ def test_primary_stays_while_it_could_not_open_elsewhere():
     async def use(system, driver):
         (database,) = await populated(system, driver, own="dedicated")
         system.bucket.error = Unreachable("the bucket", "it is away")
-        await ask(driver, "start_node_drain", NODE)
+        await ask(driver, StartDrain(NODE))
         with pytest.raises(DrainIncomplete, match=r"still draining.*could not move primary:own.*it is away"):
             await drained(driver, seconds=40.0)  # the download fails once for each registry
         assert on_node(system) == [FOLLOWER, "primary:own"]
@@ -213,7 +215,7 @@ def test_followers_of_a_dead_node_are_replaced_on_request():
         node = system.actors[max(await members(driver, "guest"))].node.name
         (follower,) = on_node(system, node)
         system.power_off(node)
-        assert not (await ask(driver, "start_node_drain", node)).done
+        assert not (await ask(driver, StartDrain(node))).done
         await drained(driver, node)
         assert follower not in await members(driver, "guest")
         assert not system.drains

@@ -23,6 +23,7 @@ from raylite.protocol import operations as ops
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Corrupt
 from raylite.runtime.platform.retry import retry
+from raylite.runtime.ports.registry import LookUp
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +45,7 @@ async def family(driver, name):
 
 
 async def name_of(driver, database_id):
-    return (await driver.peers.call("registry", "lookup", database_id)).name
+    return (await driver.peers.registry.perform(LookUp(database_id))).name
 
 
 async def erase(driver, database_id):

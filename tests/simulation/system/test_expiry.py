@@ -41,7 +41,9 @@ from raylite.actors.primary import archive_maintenance, scrubbing
 from raylite.actors.registry.catalogue.expiry import ExpirySchedule
 from raylite.actors.registry.lifecycle import expiry
 from raylite.protocol.errors import BookmarkError, Error, Unreachable
+from raylite.protocol.operations import DeleteDatabase, SetReadReplication
 from raylite.runtime.platform import machine
+from raylite.runtime.ports.registry import WaitUntilReady
 
 
 def record_requests(system):
@@ -118,7 +120,7 @@ def test_parents_release_what_their_forks_no_longer_need():
             await delete_secret(forks[-1])
             await hibernate(driver, name)
             await hibernate(driver, f"{name}-fork")
-        await driver.peers.call("registry", "delete", "deleted")
+        await driver.peers.registry.perform(DeleteDatabase(database="deleted"))
         await pass_days(system, BOUND_DAYS + 1)
         check_gone(system.bucket)
         assert not system.bucket.objects.names(names.archive_folder(parent._executor.database_id), "")
@@ -242,7 +244,7 @@ def test_schedule_follows_wakes_the_retention_and_a_corrected_clock():
         await hibernate(driver, "shop")
         await schedule.set_due(shop, None)  # by an inspection that began before the wake
         assert [await is_due(0), await is_due(2)] == [False, True]
-        await driver.peers.call("registry", "delete", "shop")
+        await driver.peers.registry.perform(DeleteDatabase(database="shop"))
         assert not await run("SELECT * FROM history_expiry")
 
     aged(use)
@@ -312,7 +314,7 @@ def test_scrub_covers_restored_pages_and_disturbs_no_feature():
         deleted = (await database.span()).newest
         await pass_days(system, 2)
         await database.restore(deleted)  # brings the unscrubbed pages back
-        await driver.peers.call("registry", "replicate", "shop", "weur")
+        await driver.peers.registry.perform(SetReadReplication("weur", database="shop"))
         await database.enable_changes("t")
         cursor = (await database.change_feed()).cursor
         await database.execute("INSERT INTO t VALUES ('last')")
@@ -381,7 +383,7 @@ async def expire_under_faults(system, driver):
             with suppress(Error):
                 databases[f"fork{day}"] = await databases[name].fork(f"fork{day}")
         for name in chance.sample(sorted(databases), 2):
-            await insist(lambda: driver.peers.call("registry", "ready"))
+            await insist(lambda: driver.peers.registry.perform(WaitUntilReady()))
             allow_hibernation(system)
             await hibernate(driver, name)
         trouble = outage() if chance.random() < 0.4 else faults.run(FAULTS, 1)

@@ -7,15 +7,17 @@ from random import Random
 import pytest
 from tests.simulation.system.five_nodes import FIVE, fleet, node_of
 from tests.simulation.system.helpers import insert, rows, until, used
-from tests.simulation.system.placement import ask, created, dedicated, hosts
+from tests.simulation.system.placement import ask, created, dedicated, hosts, registry_status
 from tests.simulation.system.room import play
 from tests.simulation.system.workload import Ledger, check, prepared, use_sessions
 
 from raylite.actors.registry.failover.failover import Failover
 from raylite.actors.registry.standby import Standby
 from raylite.protocol.config import Config
+from raylite.protocol.operations import CreateDatabase, SetPlacement
 from raylite.router.transport.connections import ConnectionPool
 from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.registry import GetClusterView, GetOverview, LookUp
 
 pytestmark = pytest.mark.slow
 
@@ -102,7 +104,7 @@ def test_a_promotion_in_progress_does_not_delay_the_failover():
         registry = node_of(system, "registry")
         name = next(one.name for one in databases if node_of(system, f"primary:{one.name}") != registry)
         system.start_seconds = (30, 30)
-        await ask(driver, "set_placement", name, "dedicated")
+        await ask(driver, SetPlacement("dedicated", database=name))
         await until(lambda: f"primary:{name}" in system.actors)
         system.is_head_down = True
         assert await longest_pause(system, node_of(system, f"primary:{name}"), databases) < DEADLINE_SECONDS
@@ -132,7 +134,7 @@ def test_databases_are_created_without_two_nodes_which_get_the_logs_later(fault,
         for node in away:
             system.power_on(node) if fault == "power" else setattr(system.disks[node], "capacity", capacity)
         await asyncio.sleep(60)
-        assert (await ask(driver, "overview")).tolerated_node_losses == 2
+        assert (await ask(driver, GetOverview())).tolerated_node_losses == 2
         for node in [one for one in system.nodes if one not in away][:2]:
             system.power_off(node)
         await asyncio.sleep(30)
@@ -167,7 +169,7 @@ def test_failover_needs_no_cold_storage_where_a_replica_has_the_file(victim):
         await asyncio.sleep(
             40
         )  # a new registry actor cannot get the catalogue's file, and must not take over
-        await ask(driver, "set_placement", "db1", "shared")
+        await ask(driver, SetPlacement("shared", database="db1"))
         async with asyncio.timeout(1):
             await asyncio.gather(*(insert(one, 3) for one in databases))
         assert "primary:db0" in system.actors
@@ -195,7 +197,7 @@ def test_the_system_returns_to_its_intended_state(victim):
             assert node_of(system, f"primary:{one.name}") != node_of(system, f"replica:{one.name}:enam")
         assert not driver.peers.standby.notice.stands_in_for
         assert node_of(system, "standby") not in {node_of(system, "registry"), node_of(system, "routing")}
-        assert not (await ask(driver, "status")).problems
+        assert not (await registry_status(driver)).problems
         assert await asyncio.gather(*map(rows, databases)) == [[0, 1, 2]] * len(databases)
 
     used(use, **FIVE)
@@ -207,7 +209,7 @@ def test_primaries_leave_a_full_disk(victim):
     async def use(system, driver):
         databases = await fleet(system, driver, replicas=True, own=1)
         node = node_of(system, victim)
-        await ask(driver, "create", "asleep", "enam", "", "disabled")
+        await ask(driver, CreateDatabase("asleep", "enam", "disabled"))
         system.disks[node].capacity = 0
         await asyncio.sleep(9)
         databases.append(await prepared(driver, "asleep"))
@@ -259,15 +261,15 @@ def test_commands_reach_the_standby_until_a_new_registry_takes_over(is_beside_th
         system.power_off(node_of(system, "registry"))
         await asyncio.sleep(5)
         command = PeerActorClient(driver.peers.call_top_level_actor)
-        await command.call("registry", "set_placement", "db0", "shared", seconds=1)
+        await command.registry.perform(SetPlacement("shared", database="db0"), seconds=1)
         standby = system.actors["standby"].node
         registry = system.actors["registry"]
         registry.node = next(
             one for one in system.nodes.values() if one.up and (one is standby) == is_beside_the_standby
         )
         await asyncio.sleep(3)
-        assert await registry.service.cluster_view()
-        assert (await command.call("registry", "lookup", "db0")).placement_mode == "shared"
+        assert (await registry.service.perform(GetClusterView()))[0]
+        assert (await command.registry.perform(LookUp("db0"))).placement_mode == "shared"
 
     used(use, **FIVE)
 

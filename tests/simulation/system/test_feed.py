@@ -12,7 +12,7 @@ from tests.simulation.system.workload import Ledger, prepared
 
 from raylite.actors.replica.subscription import LogSubscription
 from raylite.protocol.errors import DatabaseNotFound
-from raylite.protocol.system import REGISTRY_ACTOR_NAME
+from raylite.protocol.operations import DeleteDatabase
 
 pytestmark = pytest.mark.slow
 
@@ -48,7 +48,7 @@ def test_replica_serves_the_feed_and_accepts_a_cursor_that_it_has_not_reached():
         assert [one.new["n"] async for one in lagging.changes(cursor, follow=False)] == [3]
 
         waiting = asyncio.create_task(anext(database.changes((await database.change_feed()).cursor)))
-        await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop", seconds=60.0)
+        await driver.peers.registry.perform(DeleteDatabase(database="shop"), seconds=60.0)
         with pytest.raises(DatabaseNotFound):
             await waiting
 

@@ -34,8 +34,10 @@ from raylite.protocol.errors import (
     OutcomeUnknown,
     Unreachable,
 )
+from raylite.protocol.operations import DeleteDatabase
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.platform import machine
+from raylite.runtime.ports.registry import WaitUntilReady
 
 pytestmark = pytest.mark.slow
 
@@ -47,7 +49,7 @@ def test_follower_that_missed_log_creation_keeps_acknowledged_writes() -> None:
         await system.actors[REGISTRY_ACTOR_NAME].up.wait()
         registry = system.actors[REGISTRY_ACTOR_NAME].service
         assert isinstance(registry, Registry)
-        await registry.ready()
+        await registry.perform(WaitUntilReady())
         noted, gone = registry._catalogue.insert, list[str]()  # pyright: ignore[reportPrivateUsage]
 
         async def away(entry: Any, former: str) -> Any:
@@ -189,7 +191,7 @@ def test_returned_follower_keeps_no_untrimmed_log(meanwhile: str) -> None:
         if "asleep" in meanwhile:
             await until(lambda: primary_actor_name("shop") not in system.actors)
         if "deleted" in meanwhile:
-            await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
+            await driver.peers.registry.perform(DeleteDatabase(database="shop"))
             await asyncio.sleep(2 * limits.DROP_LOG_REQUEST_RESEND_SECONDS)
         system.power_on(node)
         await system.actors[away].up.wait()

@@ -8,6 +8,7 @@ import pytest
 from tests.simulation.system.helpers import insert, rows, uploaded, used
 from tests.simulation.system.loop import Process, running
 from tests.simulation.system.machines import Node
+from tests.simulation.system.placement import ask, registry_status
 from tests.simulation.system.system import REGISTRY_ID, SYSTEM, SimulatedCluster, System
 from tests.simulation.system.workload import prepared
 
@@ -16,6 +17,7 @@ from raylite.actors.startup.data_directory import DirectoryContents
 from raylite.protocol import system as records
 from raylite.protocol.errors import Error, NotAllowed, Unreachable
 from raylite.protocol.versions import DATA_FORMAT_VERSION
+from raylite.runtime.ports.registry import ExpandFollowers, GetOverview
 
 pytestmark = pytest.mark.slow
 FIRST, ADDED = "node-0", [f"node-{number}" for number in range(1, 5)]
@@ -64,10 +66,6 @@ def real_survey(monkeypatch):
     monkeypatch.setattr(SimulatedCluster, "scan_disks_and_start_followers", scan)
 
 
-def ask(driver, method):
-    return driver.peers.call("registry", method, seconds=60)
-
-
 def storage_nodes(system):
     return sorted({site.node for site in system.sites})
 
@@ -85,17 +83,17 @@ async def compacted_database_and_new_nodes(system, driver):
 
 async def lose_first_node(system, driver):
     await asyncio.sleep(40)
-    assert (await ask(driver, "overview")).tolerated_node_losses == 2
+    assert (await ask(driver, GetOverview())).tolerated_node_losses == 2
     system.power_off(FIRST)
     await asyncio.sleep(20)
 
 
 async def check_refused(system, driver):
     with pytest.raises(NotAllowed, match=r"4 nodes .* `raylite down`, `raylite cold copy \S+ NEW_LOCATION`"):
-        await ask(driver, "expand_followers_to_more_nodes")
+        await ask(driver, ExpandFollowers())
     await asyncio.sleep(70)
     assert storage_nodes(system) == [FIRST]
-    assert "does not use 4 nodes" in str((await ask(driver, "status")).problems)
+    assert "does not use 4 nodes" in str((await registry_status(driver)).problems)
 
 
 def test_nodes_are_taken_only_once_they_can_read_cold_storage():
@@ -106,7 +104,7 @@ def test_nodes_are_taken_only_once_they_can_read_cold_storage():
         system.bucket.unreachable_from.clear()
         await asyncio.sleep(60)
         assert storage_nodes(system) == [FIRST, *ADDED]
-        assert "does not use" not in str((await ask(driver, "status")).problems)
+        assert "does not use" not in str((await registry_status(driver)).problems)
         await lose_first_node(system, driver)
         assert await rows(database) == [0, 1, 2, 3]
 
@@ -119,7 +117,7 @@ def test_system_that_took_such_nodes_runs_but_is_lost_with_its_first_node(monkey
     async def use(system, driver):
         database = await compacted_database_and_new_nodes(system, driver)
         system.bucket.unreachable_from.update(ADDED)
-        await ask(driver, "expand_followers_to_more_nodes")
+        await ask(driver, ExpandFollowers())
         await insert(database, 4)
         await lose_first_node(system, driver)
         with pytest.raises(Unreachable):

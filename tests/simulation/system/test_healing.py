@@ -12,7 +12,7 @@ from tests.simulation.system import system as simulated
 from tests.simulation.system.drains import drained, hibernate, members, on_node, start_drain, writing
 from tests.simulation.system.helpers import rows, until, used
 from tests.simulation.system.machines import Node
-from tests.simulation.system.placement import ask, created
+from tests.simulation.system.placement import ask, created, registry_status
 from tests.simulation.system.system import SimulatedCluster
 
 from raylite.actors.follower.follower import Follower
@@ -23,6 +23,7 @@ from raylite.protocol import limits
 from raylite.protocol.errors import InvalidName, NotAllowed, Unavailable
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, follower_actor_name
 from raylite.runtime.platform.machine import token_hex
+from raylite.runtime.ports.registry import ExpandFollowers, GetOverview, RepairFollowers
 
 pytestmark = pytest.mark.slow
 
@@ -60,8 +61,8 @@ def add_node(system):
 
 
 async def problems(driver):
-    await ask(driver, "overview")
-    return " ".join((await ask(driver, "status")).problems)
+    await ask(driver, GetOverview())
+    return " ".join((await registry_status(driver)).problems)
 
 
 async def healed(system, driver, seconds=25.0):
@@ -69,7 +70,7 @@ async def healed(system, driver, seconds=25.0):
         while True:
             await asyncio.sleep(1)
             with contextlib.suppress(Unavailable):
-                found = await ask(driver, "overview")
+                found = await ask(driver, GetOverview())
                 if found.tolerated_node_losses == 2 and not found.drains and not await problems(driver):
                     break
     assert all(system.actors[one].node.up for one in found.actors if one.startswith("follower:"))
@@ -84,7 +85,7 @@ async def remove_node(system, driver):
 async def requested(driver, follower="", other=""):
     request = token_hex(8), follower, other
     async with asyncio.timeout(60):
-        while (found := await ask(driver, "repair_followers", *request)).new_followers is None:
+        while (found := await ask(driver, RepairFollowers(*request))).new_followers is None:
             pass
     return found
 
@@ -183,7 +184,7 @@ def test_empty_node_takes_over_from_a_dead_one_with_a_limit_on_concurrent_repair
             await healed(system, driver, 15)
         assert max(peaks) == 5
         await asyncio.sleep(1)
-        assert (await ask(driver, "overview")).hibernating_database_count == 21
+        assert (await ask(driver, GetOverview())).hibernating_database_count == 21
 
     used(use)
 
@@ -248,10 +249,10 @@ def test_commands_wait_for_the_reconciler_which_respects_the_operators_choice():
         await populated(system, driver)
         await remove_node(system, driver)
         add_node(system)
-        await ask(driver, "expand_followers_to_more_nodes")
+        await ask(driver, ExpandFollowers())
         spread = dict.fromkeys(("_registry", "busy", "idle"), "follower:6")
         assert (await requested(driver)).new_followers == spread
-        assert (await ask(driver, "overview")).tolerated_node_losses == 2
+        assert (await ask(driver, GetOverview())).tolerated_node_losses == 2
 
         back = (await requested(driver, "follower:6")).new_followers
         assert back.keys() == spread.keys()

@@ -23,6 +23,7 @@ from tests.simulation.system.workload import prepared
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, primary_actor_name
+from raylite.runtime.ports.registry import Wake
 
 pytestmark = pytest.mark.slow
 
@@ -100,7 +101,7 @@ def test_hung_follower_does_not_delay_waking() -> None:
 
 
 async def _wake(driver: Driver, name: str) -> None:
-    await driver.peers.call(REGISTRY_ACTOR_NAME, "wake", name)
+    await driver.peers.registry.perform(Wake(name))
 
 
 def test_database_wakes_while_routing_actor_hangs() -> None:

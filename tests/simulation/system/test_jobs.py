@@ -6,6 +6,7 @@ import errno
 import pytest
 from tests.simulation.system.helpers import rows, until, used
 from tests.simulation.system.workload import prepared
+from tests.support.registry import intercept
 
 from raylite.actors.follower import follower
 from raylite.actors.follower.log_store import LogStore
@@ -16,13 +17,13 @@ from raylite.actors.registry.catalogue.gateways import GatewayStore
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle import removal
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
-from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.repair import audit
 from raylite.actors.registry.usage import store
 from raylite.actors.replica.replica import Replica
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.runtime.ports.registry import FindFormerMemberships
 
 STEPS = {
     "check the nodes": (FollowerNodeMonitor, "_drain_superseded_nodes"),
@@ -111,7 +112,7 @@ def test_follower_shows_each_failing_job_until_it_works_again(monkeypatch):
         follower, "remove_oldest_directories", fail_with(OSError(errno.EIO, "Input/output error"))
     )
     monkeypatch.setattr(LogStore, "leaderless_databases", lambda *_: ["0" * 32])
-    monkeypatch.setattr(Registry, "find_former_memberships", find_former_memberships)
+    intercept(monkeypatch, FindFormerMemberships, find_former_memberships)
     used(use, cold=True)
 
 

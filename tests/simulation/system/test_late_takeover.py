@@ -12,7 +12,9 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.primary.primary import Primary
 from raylite.protocol.errors import Unreachable
+from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, primary_actor_name
+from raylite.runtime.ports.registry import LookUp
 
 slow = pytest.mark.slow
 
@@ -24,14 +26,14 @@ class Tenant:
         self.system = system
         self.admin, self.app = system.driver("admin", "enam"), system.driver("app", "enam")
 
-    def call(self, method, *arguments):
-        return self.admin.start(self.admin.peers.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=90))
+    def call(self, operation):
+        return self.admin.start(self.admin.peers.registry.perform(operation, seconds=90))
 
     async def create(self, placement):
         system = self.system
         for number in range(4):
             self.name = f"shop-{number}"
-            await self.call("create", self.name, "weur", "", "disabled", "", None, "", placement)
+            await self.call(CreateDatabase(self.name, "weur", "disabled", placement))
             self.handle = await self.app.start(prepared(self.app, self.name))
             await self.app.start(insert(self.handle, 0))
             self.control = sorted(
@@ -58,7 +60,7 @@ async def limit(tenant):
 
 async def hibernate(tenant):
     async with asyncio.timeout(80):
-        while not (await tenant.call("lookup", tenant.name)).is_hibernating:
+        while not (await tenant.call(LookUp(tenant.name))).is_hibernating:
             await asyncio.sleep(1)
 
 

@@ -8,6 +8,7 @@ from itertools import permutations
 from unittest import mock
 
 import pytest
+from msgspec.structs import asdict
 from tests.simulation.system.drains import hibernate, members
 from tests.simulation.system.helpers import core_of, insert, rows, until, used
 from tests.simulation.system.residency import check_stays_in, created, regions_with_marker, retried
@@ -21,9 +22,19 @@ from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error, InvalidName, NotAllowed, OutcomeUnknown, Unreachable
 from raylite.protocol.features.usage import statement_label
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase, SetReadReplication, UndeleteDatabase
 from raylite.protocol.query import Statement
 from raylite.protocol.regions import Regions
 from raylite.protocol.status import Survival
+from raylite.runtime.ports.registry import (
+    ChooseReplacementFollower,
+    GetDrainStatus,
+    GetOrCreateDatabase,
+    GetOverview,
+    LookUp,
+    RecoverDatabase,
+    RepairFollowers,
+)
 
 pytestmark = pytest.mark.filterwarnings("ignore:Database .* cannot survive")
 REGIONAL, IN_EU, IN_EAST = (
@@ -73,8 +84,8 @@ def test_a_move_and_both_changes_of_durability_fail_no_query(run):
         await under_load(database, database.move("apac"))
         assert (follower_regions(system), primary_node(system).region) == (["apac"] * 5, "apac")
         assert (await database.prepare("SELECT 1").run()).meta.served_by_region == "apac"
-        assert not (await driver.peers.registry_proxy().repair_followers("id", "", "")).total
-        assert not (await driver.peers.registry_proxy().overview()).followers_share_nodes
+        assert not (await driver.peers.registry.perform(RepairFollowers("id", "", ""))).total
+        assert not (await driver.peers.registry.perform(GetOverview())).followers_share_nodes
         with warnings.catch_warnings(action="error"):
             await under_load(database, database.set_durability("multi-region"))
         info = await database.info()
@@ -102,7 +113,7 @@ def test_a_distant_follower_joins_although_it_always_lacks_the_newest_commit(run
 def test_a_regional_database_commits_without_the_other_regions():
     async def use(system, driver):
         database = await created(driver, "shop", LocationRequest())
-        overview = await driver.peers.registry_proxy().overview()
+        overview = await driver.peers.registry.perform(GetOverview())
         assert overview.survival_by_durability["multi-region"] == Survival(2, 1, 1)
         assert overview.survival_by_durability["region in weur"] == Survival()
         for site in system.sites:
@@ -168,7 +179,7 @@ def test_the_destination_has_the_file_before_the_switch_and_an_open_transaction_
 @pytest.mark.release(except_first=True)
 def test_a_hibernating_database_moves_and_its_fork_and_undeleted_copy_stay_regional(run):
     async def use(system, driver):
-        database, registry = await created(driver, "shop", REGIONAL), driver.peers.registry_proxy()
+        database, registry = await created(driver, "shop", REGIONAL), driver.peers.registry
         await insert(database, 1)
         await until(lambda: system.find("primary:shop") is None)
         await database.move("weur")
@@ -176,8 +187,8 @@ def test_a_hibernating_database_moves_and_its_fork_and_undeleted_copy_stay_regio
         node = primary_node(system)
         assert await rows(await database.fork("copy")) == [1]
         assert (follower_regions(system, "copy"), primary_node(system, "copy")) == (["weur"] * 5, node)
-        await registry.delete("shop")
-        await registry.undelete("shop")
+        await registry.perform(DeleteDatabase(database="shop"))
+        await registry.perform(UndeleteDatabase(database="shop"))
         assert await rows(await driver.connect("shop")) == [1]
         assert follower_regions(system) == ["weur"] * 5
 
@@ -211,7 +222,7 @@ def test_a_regional_database_is_recovered_in_the_nearest_region_after_its_own_is
         for node in ("node-2", "node-5"):
             system.power_off(node)
         gone = [site.follower for site in system.sites if site.region == "apac"]
-        await retried(lambda: driver.peers.registry_proxy().recover("shop", gone))
+        await retried(lambda: driver.peers.registry.perform(RecoverDatabase("shop", gone)))
         assert await rows(database) == [1]
         assert follower_regions(system) == ["weur"] * 5
 
@@ -221,23 +232,28 @@ def test_a_regional_database_is_recovered_in_the_nearest_region_after_its_own_is
 @pytest.mark.slow
 def test_requests_that_would_leave_the_regions_are_refused(run):
     async def use(system, driver):
-        database, registry = await created(driver, "shop", IN_EAST, "enam"), driver.peers.registry_proxy()
+        database, registry = await created(driver, "shop", IN_EAST, "enam"), driver.peers.registry
         member = core_of(system).members.current[0].follower
         for request in (
             partial(database.move, "enam"),
-            partial(registry.replicate, "shop", "weur,enam"),
-            partial(registry.create, "other", "", "", "enam", "", None, "", "auto", IN_EAST),
+            partial(registry.perform, SetReadReplication("weur,enam", database="shop")),
+            partial(registry.perform, CreateDatabase("other", replication="enam", **asdict(IN_EAST))),
             partial(driver.peers.call, "primary:shop", "replace_follower", member, "follower:0"),
         ):
             with pytest.raises(NotAllowed, match="restricted to apac, weur"):
                 await request()
         with pytest.raises(NotAllowed, match="without cold storage in those regions"):
-            await registry.get_or_create_database("other", "", "", "auto", LocationRequest("", ("apac",)))
-        assert (await registry.replicate("shop", "auto")).replica_regions == ("apac", "weur")
+            await registry.perform(
+                GetOrCreateDatabase("other", "", "", "auto", LocationRequest("", ("apac",)))
+            )
+        assert (await registry.perform(SetReadReplication("auto", database="shop"))).replicas == (
+            "apac",
+            "weur",
+        )
         await under_load(database, database.move("apac"))
         await database.fork("copy")
-        await registry.delete("copy")
-        assert (await registry.undelete("copy")).allowed_regions == ("apac", "weur")
+        await registry.perform(DeleteDatabase(database="copy"))
+        assert (await registry.perform(UndeleteDatabase(database="copy"))).allowed_regions == ("apac", "weur")
         assert await rows(await driver.connect("copy")) == await rows(database)
         assert regions_with_marker(system) == {"apac", "weur"}
         check_stays_in(system, "east")
@@ -259,7 +275,7 @@ def test_a_database_waits_for_its_lost_region(run):
             await rows(database)
         assert "must stay in weur" in str((await driver.peers.call("registry", "status")).problems)
         gone = [site.follower for site in system.sites if site.region == "weur"]
-        await driver.peers.registry_proxy().recover("shop", gone)
+        await driver.peers.registry.perform(RecoverDatabase("shop", gone))
         await asyncio.sleep(20)
         assert "found only 0 in weur" in str((await driver.peers.call("registry", "status")).problems)
         check_stays_in(system, "eu")
@@ -274,14 +290,14 @@ def test_a_database_waits_for_its_lost_region(run):
 @pytest.mark.release(except_first=True)
 def test_a_drain_moves_within_the_regions_and_stops_at_their_last_node(run):
     async def use(system, driver):
-        database, registry = await created(driver, "shop", IN_EU), driver.peers.registry_proxy()
+        database, registry = await created(driver, "shop", IN_EU), driver.peers.registry
         system.drains[first := primary_node(system).name] = False
         async with asyncio.timeout(90):
-            while not (await retried(lambda: registry.drain_status(first))).done:
+            while not (await retried(lambda: registry.perform(GetDrainStatus(first)))).done:
                 await asyncio.sleep(1)
         system.drains[last := primary_node(system).name] = False
         await asyncio.sleep(30)
-        assert "must stay in weur" in (await registry.drain_status(last)).problem
+        assert "must stay in weur" in (await registry.perform(GetDrainStatus(last))).problem
         await insert(database, 1)
         assert follower_regions(system) == ["weur"] * 5
         check_stays_in(system, "eu")
@@ -315,12 +331,12 @@ def test_no_process_of_a_restricted_database_can_restart_outside():
 @pytest.mark.slow
 def test_a_restricted_database_gets_no_replica_outside_while_it_hibernates_or_wakes():
     async def use(system, driver):
-        database, registry = await created(driver, "shop", IN_EAST), driver.peers.registry_proxy()
+        database, registry = await created(driver, "shop", IN_EAST), driver.peers.registry
         await until(lambda: system.find("primary:shop") is None)
         await system.service("registry")._catalogue.add_replica_regions(REGIONS)
-        assert (await registry.lookup("shop")).replica_regions == ("apac", "weur")
+        assert (await registry.perform(LookUp("shop"))).replica_regions == ("apac", "weur")
         await rows(database)
-        assert (await registry.lookup("shop")).replica_regions == ("apac", "weur")
+        assert (await registry.perform(LookUp("shop"))).replica_regions == ("apac", "weur")
 
     used(use, rest_seconds=3.0, resident=True)
 
@@ -328,12 +344,12 @@ def test_a_restricted_database_gets_no_replica_outside_while_it_hibernates_or_wa
 @pytest.mark.slow
 def test_a_replacement_follower_comes_from_the_allowed_regions_or_not_at_all():
     async def use(system, driver):
-        database, registry = await created(driver, "shop", IN_EU), driver.peers.registry_proxy()
+        database, registry = await created(driver, "shop", IN_EU), driver.peers.registry
         inside = [site.follower for site in system.sites if site.region == "weur"]
-        choose = partial(registry.choose_replacement_follower, database._executor.database_id)
-        assert await choose(inside[:4], inside[4:]) == ""
-        await registry.delete("shop")
-        assert await choose(inside[:4], inside[4:]) == ""
+        choice = ChooseReplacementFollower(database._executor.database_id, inside[:4], inside[4:])
+        assert await registry.perform(choice) == ""
+        await registry.perform(DeleteDatabase(database="shop"))
+        assert await registry.perform(choice) == ""
 
     used(use, resident=True)
 
@@ -342,7 +358,7 @@ def test_a_replacement_follower_comes_from_the_allowed_regions_or_not_at_all():
 def test_a_restricted_regional_database_does_not_fall_back_to_another_region():
     async def use(system, driver):
         await created(driver, "shop", LocationRequest("region", ("weur",)))
-        entry = await driver.peers.registry_proxy().lookup("shop")
+        entry = await driver.peers.registry.perform(LookUp("shop"))
         assert location.follower_regions(entry, ("enam", "apac"), Regions()) == ("weur",)
 
     used(use, resident=True)
@@ -384,7 +400,7 @@ async def until_layouts(system, driver, names, layout):
 def test_followers_return_to_a_region_after_its_outage_and_then_stay(monkeypatch):
     async def use(system, driver):
         limits.FOLLOWER_GONE_SECONDS = limits.HIBERNATED_LOG_AUDIT_PAUSE_SECONDS = 10.0
-        names, registry = ["busy", "idle", "new"], driver.peers.registry_proxy()
+        names, registry = ["busy", "idle", "new"], driver.peers.registry
         busy = await created(driver, "busy", LocationRequest())
         await created(driver, "idle", LocationRequest())
         await hibernate(system, driver, "idle")
@@ -403,11 +419,11 @@ def test_followers_return_to_a_region_after_its_outage_and_then_stay(monkeypatch
             )
             system.power_on("node-2")
             await asyncio.sleep(10)
-            await registry.overview()
+            await registry.perform(GetOverview())
             assert "the loss of 0 regions, but the nodes allow 1" in str((await registry.status()).problems)
         await under_load(busy, until_layouts(system, driver, names, [2, 2, 1]))
         await asyncio.sleep(10)
-        assert (await registry.overview()).hibernating_database_count == 2
+        assert (await registry.perform(GetOverview())).hibernating_database_count == 2
         assert not (await registry.status()).problems
         assert not (await busy.info()).warning
 
@@ -415,7 +431,7 @@ def test_followers_return_to_a_region_after_its_outage_and_then_stay(monkeypatch
         monkeypatch.setattr(DatabaseWaker, "wake", lambda *arguments, **_: calls.append(arguments))
         monkeypatch.setattr(FollowerReconciler, "_probe", lambda *arguments: calls.append(arguments))
         async with asyncio.timeout(30):
-            while (found := await registry.repair_followers("id", "", "")).new_followers is None:
+            while (found := await registry.perform(RepairFollowers("id", "", ""))).new_followers is None:
                 pass
         assert (found.new_followers, calls) == ({}, [])
 

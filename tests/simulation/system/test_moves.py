@@ -25,6 +25,7 @@ from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import CursorLost, DrainIncomplete, OutcomeUnknown, TransactionLost
 from raylite.runtime.platform.machine import wall_seconds
+from raylite.runtime.ports.registry import StartDrain
 
 pytestmark = pytest.mark.slow
 
@@ -120,7 +121,7 @@ def test_script_in_flight_to_a_stopping_primary_is_retried(placement, cause):
         if cause == "placement":
             await move(system, driver)
         elif cause == "node drain":
-            await ask(driver, "start_node_drain", NODE)
+            await ask(driver, StartDrain(NODE))
             await drained(driver)
         else:
             await hibernate(system, driver, "shop")
@@ -279,7 +280,7 @@ def test_scripts_survive_a_node_drain_that_cannot_wait(obstacle):
                 await transact()
 
         async with requesting(script, database, None):
-            await asyncio.gather(ask(driver, "start_node_drain", NODE), obstruct())
+            await asyncio.gather(ask(driver, StartDrain(NODE)), obstruct())
             await drained(driver)
 
     used(use)
@@ -297,7 +298,7 @@ def test_node_drain_waits_for_a_running_import(tmp_path):
         ImportJob.run = slowly
         running = asyncio.create_task(import_file(database, 1, tmp_path))
         await asyncio.sleep(1)
-        await ask(driver, "start_node_drain", NODE)
+        await ask(driver, StartDrain(NODE))
         with pytest.raises(DrainIncomplete, match="waits for a running script, import or restore"):
             await drained(driver, seconds=4 * limits.DRAIN_TRANSACTION_SECONDS)
         await running

@@ -15,8 +15,8 @@ from raylite.actors.scheduler import connection_budget, resources
 from raylite.actors.writer import result_expiry
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error
+from raylite.protocol.operations import DeleteDatabase
 from raylite.protocol.replication import messages as m
-from raylite.protocol.system import REGISTRY_ACTOR_NAME
 
 MARKER = "the-deleted-row"
 
@@ -120,7 +120,7 @@ def test_earlier_deletion_is_erased_through_power_losses_while_another_tenant_wr
         await insert(other, 0)
         shop = await with_overwritten_marker(system, driver)
         request = m.DeleteDatabaseLogRequest(shop._executor.database_id, erase=True)
-        await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
+        await driver.peers.registry.perform(DeleteDatabase(database="shop"))
         system.bucket.seconds = 1e6
         await asyncio.sleep(3)
         assert ".journal" in places_with_marker(system)

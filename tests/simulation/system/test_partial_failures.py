@@ -11,7 +11,7 @@ from tests.simulation.system.five_nodes import FIVE, fleet, node_of
 from tests.simulation.system.helpers import insert, returning, rows, until, used
 from tests.simulation.system.loop import running
 from tests.simulation.system.node_faults import failing_reads
-from tests.simulation.system.placement import ask, created, hosts
+from tests.simulation.system.placement import ask, created, hosts, registry_status
 from tests.simulation.system.system import SimulatedCluster
 
 from raylite.actors.registry.catalogue.awake import primary_config
@@ -29,6 +29,7 @@ from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.health import Readiness
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import Node
+from raylite.runtime.ports.registry import LookUp, WaitUntilReady
 
 
 def plain_nodes(system):
@@ -37,7 +38,7 @@ def plain_nodes(system):
 
 
 async def problems(driver):
-    return "\n".join((await ask(driver, "status")).problems)
+    return "\n".join((await registry_status(driver)).problems)
 
 
 def test_databases_leave_a_read_only_disk_and_the_status_names_it():
@@ -152,7 +153,7 @@ def test_majority_gets_a_registry_only_if_the_standby_releases_its_minority_leas
         lost, standby = node_of(system, "registry"), node_of(system, "standby")
         system.power_off(lost)
         await until(lambda: "registry" in system.service("standby")._guests)
-        await ask(driver, "ready")
+        await ask(driver, WaitUntilReady())
         system.network.cut([standby], [one for one in system.nodes if one not in (lost, standby)][:2])
         done, _ = await asyncio.wait([driver.start(driver.entry("late"))], timeout=60)
         assert bool(done) == releases
@@ -253,7 +254,7 @@ def test_second_disk_does_not_get_the_same_reserved_incarnation():
         system.network.cut([node], [one for one in system.nodes if one != node])
         await asyncio.sleep(4)
         await created(driver, "late")
-        entry = await ask(driver, "lookup", "late")
+        entry = await ask(driver, LookUp("late"))
         (member,) = (one for one in entry.members.current if one.follower == follower)
 
         async def incarnation():
@@ -317,7 +318,7 @@ def test_silent_node_is_probed_while_a_node_check_waits_for_it():
 def test_database_that_avoided_a_full_disk_spreads_once_it_has_space(has_mechanism):
     async def use(system, driver):
         async def count_nodes():
-            members = (await ask(driver, "lookup", "new")).members
+            members = (await ask(driver, LookUp("new"))).members
             return len({node_of(system, one.follower) for one in members.current})
 
         if not has_mechanism:
@@ -372,7 +373,7 @@ def test_database_leaves_a_disk_that_fails_reads_and_its_client_sees_no_error(fa
         async with asyncio.timeout(15):
             await insert(database, 1)
         assert await rows(database) == [0, 1]
-        config = primary_config(await ask(driver, "lookup", database.name))
+        config = primary_config(await ask(driver, LookUp(database.name)))
         host = next(one for one in hosts(system) if node_of(system, one) == node)
         assert await driver.peers.call(host, "readiness", config) is Readiness.UNFIT
         await asyncio.sleep(READ_FAILURE_SECONDS)
@@ -461,7 +462,7 @@ def test_prefetch_that_stalls_raises_and_releases_the_directory():
         databases = await compacted_fleet(system, driver)
         (empty,) = stalled = set(system.nodes) - {node_of(system, f"primary:{one.name}") for one in databases}
         (follower,) = (site.follower for site in system.sites if site.node == empty)
-        database_id = (await ask(driver, "lookup", "db0")).database_id
+        database_id = (await ask(driver, LookUp("db0"))).database_id
         stall_bucket(system, stalled)
         with pytest.raises(Unreachable, match="no data has arrived"):
             await driver.peers.call(follower, "prefetch_database_file", database_id, seconds=10.0)

@@ -7,7 +7,16 @@ import contextlib
 
 import pytest
 from tests.simulation.system.helpers import give_up, insert, rows, until, used
-from tests.simulation.system.placement import SHARED, ask, created, dedicated, guests, hosts, one_slot
+from tests.simulation.system.placement import (
+    SHARED,
+    ask,
+    created,
+    dedicated,
+    guests,
+    hosts,
+    one_slot,
+    registry_status,
+)
 
 from raylite.actors.host import load
 from raylite.actors.host.host import TOTAL_GUEST_BUFFER_BUDGET_BYTES
@@ -26,7 +35,20 @@ from raylite.policies.placement import promotion
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Overloaded, Unreachable
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase, SetPlacement
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.runtime.ports.registry import (
+    FindFormerMemberships,
+    GetOrCreateDatabase,
+    GetOverview,
+    LocateHosts,
+    LookUp,
+    ReportMissingPrimary,
+    ReportSilentPrimaries,
+    StartReplica,
+    WaitUntilReady,
+    Wake,
+)
 
 
 @pytest.mark.slow
@@ -39,8 +61,8 @@ def test_databases_beyond_the_dedicated_slots_run_in_a_host():
         await insert(await created(driver, "b", "auto"), 1)
         await created(driver, "pinned", placement="dedicated")
         assert list(guests(system)) == ["primary:b"]
-        assert await ask(driver, "locate_host_of_actor", "primary:b") == "host:enam:0"
-        found = await ask(driver, "overview")
+        assert (await ask(driver, LocateHosts(("primary:b",))))[0] == "host:enam:0"
+        found = await ask(driver, GetOverview())
         assert (
             found.hosted_database_count,
             found.hibernating_database_count,
@@ -49,7 +71,7 @@ def test_databases_beyond_the_dedicated_slots_run_in_a_host():
         assert {"host:enam:0", "primary:pinned"} <= {*found.actors}
         assert "primary:b" not in found.actors
         for name in ("a", "pinned"):
-            await ask(driver, "delete", name)
+            await ask(driver, DeleteDatabase(database=name))
         await created(driver, "c")
         assert not dedicated(system), "the free slot is kept for a busy database"
 
@@ -63,12 +85,12 @@ def test_replicas_start_on_demand_unless_listed_and_hibernation_forgets_them():
         await insert(database, 1)
         await created(driver, "listed", "weur")
         await until(lambda: "replica:listed:weur" in guests(system))
-        assert (await ask(driver, "lookup", "a")).on_demand_regions == ("apac", "enam", "weur")
-        await ask(driver, "start_replica_in_region", "a", "weur")
+        assert (await ask(driver, LookUp("a"))).on_demand_regions == ("apac", "enam", "weur")
+        await ask(driver, StartReplica("a", "weur"))
         assert "replica:a:weur" in guests(system)
         assert system.find("replica:a:weur")[0].node.region == "weur"
         await until(lambda: not guests(system))
-        assert (await ask(driver, "wake", "a")).on_demand_regions == ("apac", "enam", "weur")
+        assert (await ask(driver, Wake("a"))).on_demand_regions == ("apac", "enam", "weur")
         assert await rows(database) == [1]
 
     used(use, config=SHARED, rest_seconds=5.0)
@@ -86,7 +108,7 @@ def test_full_hosts_hibernate_idle_databases_and_then_refuse():
         hibernation.MIN_IDLE_SECONDS_BEFORE_EVICTION = 1000.0  # every database counts as in use
         await asyncio.sleep(1)
         with pytest.raises(Overloaded, match="hosts of region 'enam' are full"):
-            await asyncio.gather(*(ask(driver, "wake", f"db{number}") for number in range(34)))
+            await asyncio.gather(*(ask(driver, Wake(f"db{number}")) for number in range(34)))
 
     used(use, config=Config(placement="shared", host_capacity=4, hosts_per_node=1))
 
@@ -117,11 +139,11 @@ def test_guests_return_after_their_host_fails(fault):
 def test_reports_never_end_a_guest_without_a_lease():
     async def use(system, driver):
         await created(driver, "a")
-        entry, guest = await ask(driver, "lookup", "a"), guests(system)["primary:a"]
+        entry, guest = await ask(driver, LookUp("a")), guests(system)["primary:a"]
         guest.replicator.stop()  # its lease lapses
         await asyncio.sleep(3 * limits.MIN_LEADER_LEASE_SECONDS)
-        await ask(driver, "report_primary_missing", "a")
-        assert await ask(driver, "report_unresponsive_primaries", [entry.database_id]) == ()
+        await ask(driver, ReportMissingPrimary("a"))
+        assert await ask(driver, ReportSilentPrimaries([entry.database_id])) == ()
         assert (guests(system), dedicated(system)) == ({"primary:a": guest}, [])
 
     used(use, config=SHARED)
@@ -132,10 +154,10 @@ def test_follower_learns_that_an_idle_guest_does_not_need_it():
     async def use(system, driver):
         await created(driver, "a")
         await asyncio.sleep(15)
-        entry = await ask(driver, "lookup", "a")
+        entry = await ask(driver, LookUp("a"))
         ids, member = (entry.database_id,), entry.members.current[0].follower
-        assert await ask(driver, "find_former_memberships", member, ids) == ()
-        assert await ask(driver, "find_former_memberships", "follower:77", ids) == ids
+        assert await ask(driver, FindFormerMemberships(member, ids)) == ()
+        assert await ask(driver, FindFormerMemberships("follower:77", ids)) == ids
 
     used(use, config=SHARED)
 
@@ -165,8 +187,8 @@ def test_stuck_guest_is_pinned_and_its_neighbours_leave_before_the_host_is_repla
         actor = system.actors["host:enam:0"]
         actor.service.guest_supervisor.guest_names_stuck_stopping["primary:stuck"] = None
         await until(lambda: system.actors.get("host:enam:0") is not actor)
-        assert await ask(driver, "locate_host_of_actor", "primary:neighbour") == "host:enam:1"
-        assert (await ask(driver, "lookup", "stuck")).placement_mode == "dedicated"
+        assert (await ask(driver, LocateHosts(("primary:neighbour",))))[0] == "host:enam:1"
+        assert (await ask(driver, LookUp("stuck"))).placement_mode == "dedicated"
         assert dedicated(system) == ["primary:stuck"]
         await insert(neighbour, 1)
         assert await rows(stuck) == [1]
@@ -198,11 +220,11 @@ def test_pinning_moves_a_database_both_ways_without_waiting_for_a_lease():
     async def use(system, driver):
         database = await created(driver, "a", "weur")
         async with writing(system, database) as durations:
-            await ask(driver, "set_placement", "a", "dedicated")
+            await ask(driver, SetPlacement("dedicated", database="a"))
             await until(lambda: not guests(system) and len(dedicated(system)) == 2)
             await asyncio.sleep(1)
             primary = system.actors["primary:a"].service
-            await ask(driver, "set_placement", "a", "shared")
+            await ask(driver, SetPlacement("shared", database="a"))
             await until(lambda: len(guests(system)) == 2 and not dedicated(system))
         assert max(durations) < 1.0
         assert primary.is_fenced, "it released its lease before it was killed"
@@ -221,7 +243,7 @@ def test_promotion_is_undone_and_retried_if_the_guest_does_not_drain():
             return False
 
         guest.drain_queries = refuse
-        await ask(driver, "set_placement", "a", "dedicated")
+        await ask(driver, SetPlacement("dedicated", database="a"))
         await until(lambda: dedicated(system))
         await until(lambda: not dedicated(system), 5)
         await insert(database, 1)
@@ -251,7 +273,7 @@ def test_move_converges_if_the_registry_dies_before_or_after_the_commit(target, 
 
         setattr(owner, step, die)
         with contextlib.suppress(Unreachable):
-            await ask(driver, "set_placement", "a", target)
+            await ask(driver, SetPlacement(target, database="a"))
         expected = ([], ["primary:a"]) if target == "dedicated" else (["primary:a"], [])
         await until(lambda: (list(guests(system)), dedicated(system)) == expected)
         await insert(database, 2)
@@ -288,11 +310,9 @@ def test_concurrent_callers_get_one_new_database_and_its_log_is_created_once():
             await found(self, entry)
 
         LogBootstrapper.bootstrap = counted
-        entries = await asyncio.gather(
-            *(ask(driver, "get_or_create_database", "a", "", "enam") for _ in range(3))
-        )
+        entries = await asyncio.gather(*(ask(driver, GetOrCreateDatabase("a", "", "enam")) for _ in range(3)))
         assert len({one.database_id for one in entries}) == 1
-        await ask(driver, "wake", "a")
+        await ask(driver, Wake("a"))
         assert calls == ["a"]
 
     used(use, config=SHARED)
@@ -303,7 +323,7 @@ def test_overview_of_a_large_system_relies_on_the_audit():
     async def use(system, driver):
         overview.MAX_DATABASES_PROBED_PER_OVERVIEW, audit.DATABASES_PER_AUDIT_PAGE = 1, 2
         entries = [await driver.entry(f"db{number}") for number in range(5)]
-        found = await ask(driver, "overview")
+        found = await ask(driver, GetOverview())
         assert (found.hibernating_database_count, found.tolerated_node_losses) == (5, 2)
         registry = system.actors[REGISTRY_ACTOR_NAME].service
         registry._log_audit._repair_database = lambda entry, gone: asyncio.sleep(0)
@@ -311,7 +331,7 @@ def test_overview_of_a_large_system_relies_on_the_audit():
         give_up(system, last.members.current[0].follower, last.database_id)
         for _ in range(3):
             await registry._log_audit.audit_next_page()
-        assert (await ask(driver, "overview")).tolerated_node_losses == 1
+        assert (await ask(driver, GetOverview())).tolerated_node_losses == 1
 
         census, may_count = audit.FollowerLogAudit.scan_all_databases, asyncio.Event()
 
@@ -323,11 +343,11 @@ def test_overview_of_a_large_system_relies_on_the_audit():
         audit.FollowerLogAudit.scan_all_databases = delayed
         system.kill(REGISTRY_ACTOR_NAME)
         await until(lambda: system.service(REGISTRY_ACTOR_NAME) not in (None, registry))
-        await ask(driver, "ready")
-        assert (await ask(driver, "overview")).tolerated_node_losses == 0
-        assert "still checking" in "".join((await ask(driver, "status")).problems)
+        await ask(driver, WaitUntilReady())
+        assert (await ask(driver, GetOverview())).tolerated_node_losses == 0
+        assert "still checking" in "".join((await registry_status(driver)).problems)
         may_count.set()
-        assert (await ask(driver, "overview")).tolerated_node_losses == 1
+        assert (await ask(driver, GetOverview())).tolerated_node_losses == 1
 
     used(use)
 
@@ -337,10 +357,10 @@ def test_hung_host_does_not_delay_other_databases():
     async def use(system, driver):
         await created(driver, "hosted", placement="shared")
         system.actors["host:enam:0"].process.pause()
-        deleting = asyncio.create_task(ask(driver, "delete", "hosted"))
+        deleting = asyncio.create_task(ask(driver, DeleteDatabase(database="hosted")))
         await asyncio.sleep(0.1)
-        await ask(driver, "create", "other", "enam", "", "disabled")
-        await ask(driver, "wake", "other")
+        await ask(driver, CreateDatabase("other", "enam", "disabled"))
+        await ask(driver, Wake("other"))
         assert not deleting.done()
         await deleting
 
@@ -356,9 +376,9 @@ def test_database_wakes_on_the_node_that_has_its_file():
         await until(lambda: len(hosts(system)) == 2)
         await asyncio.sleep(3)
         await created(driver, "c")
-        assert await ask(driver, "locate_host_of_actor", "primary:c") == "host:enam:1"
+        assert (await ask(driver, LocateHosts(("primary:c",))))[0] == "host:enam:1"
         await until(lambda: not guests(system))
-        assert (await ask(driver, "wake", "c")).primary_host_actor == "host:enam:1"
+        assert (await ask(driver, Wake("c"))).primary_host_actor == "host:enam:1"
 
     used(use, config=Config(placement="shared", hosts_per_node=1), rest_seconds=5.0)
 
@@ -403,7 +423,7 @@ def test_guest_serves_again_soon_if_the_registry_dies_during_its_hibernation():
 def test_followers_trim_the_log_of_an_evicted_database():
     async def use(system, driver):
         await insert(await created(driver, "a"), 1)
-        entry = await ask(driver, "lookup", "a")
+        entry = await ask(driver, LookUp("a"))
         await asyncio.sleep(15)  # the idle primary has sent nothing for a while
         logs = [
             system.service(one.follower)._log_store._logs[entry.database_id] for one in entry.members.current
@@ -477,7 +497,7 @@ def test_host_releases_memory_only_after_a_guest_has_closed():
         await created(driver, "a")
         await asyncio.sleep(30)
         assert not releases
-        await ask(driver, "delete", "a")
+        await ask(driver, DeleteDatabase(database="a"))
         await asyncio.sleep(30)
         assert len(releases) == 1
 

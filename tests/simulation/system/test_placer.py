@@ -16,17 +16,20 @@ from raylite.actors.host.host import Host
 from raylite.actors.registry.placement.placer import Placer
 from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.hosts import HostActorOccupancy
+from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase, SetLocation, SetPlacement
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, STANDBY_ACTOR_NAME
+from raylite.runtime.ports.registry import LookUp, StartDrain, Wake
 
 pytestmark = pytest.mark.slow
 
 
-def ask(one, method, *arguments):
+def ask(one, operation):
     program = one.programs["enam"]
-    return program.start(program.peers.call(REGISTRY_ACTOR_NAME, method, *arguments))
+    return program.start(program.peers.registry.perform(operation, limits.ACTOR_CALL_TIMEOUT_SECONDS))
 
 
 def isolated(**options):
@@ -54,7 +57,7 @@ def test_isolated_database_waits_for_the_head_instead_of_entering_a_host():
 def test_isolated_database_leaves_a_draining_node_without_entering_a_host():
     async def case(one):
         node = one.node_of("primary:alone")
-        await ask(one, "start_node_drain", one.system._node_ids[node])
+        await ask(one, StartDrain(one.system._node_ids[node]))
         await until(lambda: one.node_of("primary:alone") not in ("", node), 60)
         assert one.region_of("primary:alone") == "weur"
         await one.use(one.tenants[0], "enam")
@@ -66,7 +69,7 @@ def test_isolated_database_leaves_a_draining_node_without_entering_a_host():
 def test_fork_of_an_isolated_database_is_isolated_by_default(asked, given):
     async def case(one):
         await one.programs["enam"].start(one.tenants[0].handles["enam"].fork("copy", placement=asked))
-        entry = await ask(one, "lookup", "copy")
+        entry = await ask(one, LookUp("copy"))
         assert (entry.placement_mode, bool(entry.primary_host_actor)) == (given, given == "shared")
 
     run(case, [isolated()], world.ISOLATED)
@@ -134,17 +137,17 @@ def test_dedicated_database_wakes_during_an_outage_although_the_hosts_are_full()
 def test_namesake_of_a_database_that_woke_during_an_outage_is_not_promoted():
     async def case(one):
         async def create(name):
-            await ask(one, "create", name, "enam", "", "disabled", "", None, "", "auto")
+            await ask(one, CreateDatabase(name, "enam", "disabled"))
 
         one.system.power_off(one.node_of("host:apac:0"))
         await asyncio.sleep(5)
         await create("shop")
-        await ask(one, "wake", "shop")
-        await ask(one, "delete", "shop")
+        await ask(one, Wake("shop"))
+        await ask(one, DeleteDatabase(database="shop"))
         for name in (*(f"other-{number}" for number in range(6)), "shop"):  # more than may be dedicated
             await create(name)
         for _ in range(60):
-            assert (await ask(one, "wake", "shop")).primary_host_actor
+            assert (await ask(one, Wake("shop"))).primary_host_actor
             await asyncio.sleep(1)
 
     run(case, [], world.SETTINGS, config=Config(dedicated_per_node=1), rest_seconds=600)
@@ -258,11 +261,11 @@ def test_move_to_the_region_that_a_database_has_failed_over_to_pauses_nothing():
         one.system.power_off(one.node_of("primary:shop"))
         await asyncio.sleep(10)
         assert one.region_of("primary:shop") == "apac"
-        await ask(one, "relocate", "shop", "", "apac", "")
+        await ask(one, SetLocation(region="apac", database="shop"))
         one.promise(3.0, [])
         for _ in range(10):
             await one.expect_service(1)
-        assert (await ask(one, "lookup", "shop")).region == "apac"
+        assert (await ask(one, LookUp("shop"))).region == "apac"
 
     topology = Topology([(one, "") for one in ("weur", "apac", "enam", "enam", "enam")], "enam")
     with pytest.MonkeyPatch.context() as patch:
@@ -281,7 +284,7 @@ def test_long_transactions_do_not_delay_the_isolation_of_their_database():
 
         holding = one.programs["weur"].start(hold())
         await asyncio.sleep(1)
-        await ask(one, "set_placement", "hosted-0", "isolated")
+        await ask(one, SetPlacement("isolated", database="hosted-0"))
         await until(lambda: "primary:hosted-0" not in one.system.guests, 25)
         await asyncio.wait_for(one.use(one.tenants[0], "weur"), 10)
         await holding

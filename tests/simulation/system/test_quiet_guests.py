@@ -11,6 +11,7 @@ from tests.simulation.system.placement import SHARED, ask, created, guests
 from raylite.actors.host import followers, load, monitor
 from raylite.actors.scheduler import resources
 from raylite.protocol import limits
+from raylite.protocol.operations import DeleteDatabase
 
 pytestmark = pytest.mark.slow
 
@@ -104,7 +105,7 @@ def test_positions_of_quiet_guests_reach_a_caller_that_polls_late():
                 name: str(system.service("primary:a").position)
             }
             assert poll(source, version + 1).changed_bookmarks_by_actor == {}
-        await ask(driver, "delete", "a")
+        await ask(driver, DeleteDatabase(database="a"))
         await until(lambda: not guests(system))
         for name, (poll, source, version) in polls.items():
             assert poll(source, version + 2).changed_bookmarks_by_actor == {name: ""}

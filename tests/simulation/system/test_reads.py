@@ -25,7 +25,8 @@ from tests.simulation.system.workload import prepared
 from raylite.actors.sqlite.trace import QueryTracer
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.protocol.operations import DeleteDatabase
+from raylite.protocol.system import primary_actor_name
 from raylite.runtime.platform import machine
 
 pytestmark = pytest.mark.slow
@@ -119,7 +120,7 @@ def test_deleting_a_database_with_queued_reads_does_not_crash_its_primary() -> N
         )
         reads = [database.prepare(SLOW_SQL).raw() for _ in range(4 * limits.MAX_CONCURRENT_SLOW_READS)]
         outcomes = asyncio.gather(*reads, return_exceptions=True)
-        await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop", "", True, seconds=90.0)
+        await driver.peers.registry.perform(DeleteDatabase(force=True, database="shop"), seconds=90.0)
         assert any(isinstance(one, Error) for one in await outcomes)
         assert not system.crashes
 

@@ -35,9 +35,11 @@ from raylite.protocol.errors import (
     NotAllowed,
     Unreachable,
 )
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase, UndeleteDatabase
 from raylite.protocol.rebuilt import RebuiltDatabase
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.platform import machine
+from raylite.runtime.ports.registry import LookUp, RecoverDatabase
 
 pytestmark = pytest.mark.slow
 
@@ -49,8 +51,8 @@ def test_database_is_recovered_while_others_keep_running() -> None:
         driver = system.driver("client", "enam")
 
         async def recover(*gone: str) -> RebuiltDatabase:
-            found: RebuiltDatabase = await driver.peers.call(
-                REGISTRY_ACTOR_NAME, "recover", "shop", gone, seconds=60.0
+            found: RebuiltDatabase = await driver.peers.registry.perform(
+                RecoverDatabase("shop", gone), seconds=60.0
             )
             return found
 
@@ -117,8 +119,8 @@ def test_writes_lost_in_recovery_are_never_visible() -> None:
             give_up(system, one, core_of(system).database_id)
         system.power_off(system.actors[followers[3]].node.name)
         system.bucket.error = None
-        rebuilt: RebuiltDatabase = await driver.peers.call(
-            REGISTRY_ACTOR_NAME, "recover", "shop", followers[3:], seconds=60.0
+        rebuilt: RebuiltDatabase = await driver.peers.registry.perform(
+            RecoverDatabase("shop", followers[3:]), seconds=60.0
         )
         system.power_on(system.actors[followers[4]].node.name)
         assert rebuilt.rebuilt.bookmark < session.bookmark
@@ -145,8 +147,8 @@ def test_gap_in_cold_storage_is_reported() -> None:
         ids = {name: core_of(system, name).database_id for name in databases}
         for database in databases.values():
             await uploaded(database, range(5))
-        call = partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0)
-        await call("delete", "deleted")
+        call = partial(driver.peers.registry.perform, seconds=90.0)
+        await call(DeleteDatabase(database="deleted"))
         await asyncio.sleep(2 * limits.LOG_COMPACTION_DELAY_SECONDS + 5)  # else followers have it, too
         await uploaded(databases["lost"], [5])
         missing: dict[str, Any] = {}
@@ -158,14 +160,16 @@ def test_gap_in_cold_storage_is_reported() -> None:
         for one in core_of(system, "lost").members.current[:3]:
             give_up(system, one.follower, ids["lost"])
         for work in (
-            databases["shop"].restore(just_now), call("undelete", "deleted"), call("recover", "lost", ()),
-        ):  # fmt: skip
+            databases["shop"].restore(just_now),
+            call(UndeleteDatabase(database="deleted")),
+            call(RecoverDatabase("lost", ())),
+        ):
             with pytest.raises(Corrupt, match="missing or corrupt"):
                 await work
         assert await rows(databases["shop"]) == [*range(5)]
         system.bucket.objects.update(missing)
-        await call("undelete", "deleted")
-        await call("recover", "lost", ())
+        await call(UndeleteDatabase(database="deleted"))
+        await call(RecoverDatabase("lost", ()))
         for name, count in (("shop", 5), ("deleted", 5), ("lost", 6)):
             assert await rows(await driver.connect(name)) == [*range(count)], name
 
@@ -180,7 +184,7 @@ def test_leftovers_of_failed_recovery_do_not_replace_acknowledged_writes() -> No
             system.actors[REGISTRY_ACTOR_NAME].service._rebuilder,
             core_of(system).database_id,
         )
-        entry: DatabaseEntry = await driver.peers.call(REGISTRY_ACTOR_NAME, "lookup", "shop")
+        entry: DatabaseEntry = await driver.peers.registry.perform(LookUp("shop"))
         aside = registry._open_recovery_staging_archive(own)
         held = aside.read_state()
         stale = LogEntryWriter(
@@ -226,7 +230,7 @@ def test_recovery_waits_for_a_silent_follower() -> None:
         system.power_on(system.actors[behind].node.name)
         await asyncio.sleep(3)
         system.bucket.error = None
-        recover = partial(driver.peers.call, REGISTRY_ACTOR_NAME, "recover", "shop", (), seconds=90.0)
+        recover = partial(driver.peers.registry.perform, RecoverDatabase("shop"), 90.0)
         with pytest.raises(NotAllowed, match=rf"do not respond \({longer}\)"):
             await recover()
         system.power_on(system.actors[longer].node.name)
@@ -247,7 +251,7 @@ def test_database_being_created_is_not_recovered() -> None:
         async def recover(name: str, delay: float) -> None:
             await asyncio.sleep(delay)
             with contextlib.suppress(Error):
-                await driver.peers.call(REGISTRY_ACTOR_NAME, "recover", name, seconds=60.0)
+                await driver.peers.registry.perform(RecoverDatabase(name), seconds=60.0)
                 rebuilt.append(name)
 
         async def use() -> None:
@@ -273,10 +277,10 @@ def test_database_whose_creation_was_interrupted_is_not_recovered() -> None:
 
         registry._bootstrapper.bootstrap = cut
         with contextlib.suppress(Error):
-            await driver.peers.call(REGISTRY_ACTOR_NAME, "create", "shop", "enam", "", "auto")
+            await driver.peers.registry.perform(CreateDatabase("shop", "enam"))
         await until(lambda: system.actors[REGISTRY_ACTOR_NAME].service not in (None, registry))
         with pytest.raises(NotAllowed, match="so the database needs no recovery"):
-            await driver.peers.call(REGISTRY_ACTOR_NAME, "recover", "shop", (), seconds=60.0)
+            await driver.peers.registry.perform(RecoverDatabase("shop", ()), seconds=60.0)
         database = await prepared(driver, "shop")
         await insert(database, 1)
         assert await rows(database) == [1]

@@ -24,7 +24,6 @@ from tests.simulation.system.workload import prepared
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.registry import Registry
-from raylite.policies.placement.location import LocationRequest
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import (
@@ -33,8 +32,10 @@ from raylite.protocol.errors import (
     OutcomeUnknown,
     Unreachable,
 )
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase, UndeleteDatabase
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
 from raylite.runtime.platform import machine
+from raylite.runtime.ports.registry import WaitUntilReady
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +85,7 @@ def test_repeated_deletion_spares_a_new_database_with_the_same_name() -> None:
     async def use(system: System, driver: Driver) -> None:
         async def delete() -> None:
             with contextlib.suppress(DatabaseNotFound):
-                await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop", "", True, seconds=60.0)
+                await driver.peers.registry.perform(DeleteDatabase(force=True, database="shop"), seconds=60.0)
 
         await insert(await prepared(driver, "shop"), 1)
         system.bucket.error = Unreachable("the bucket", "it is away")  # so that its last upload takes long
@@ -107,18 +108,18 @@ def test_undelete_restores_the_newest_database_despite_a_wrong_clock() -> None:
         await system.actors[REGISTRY_ACTOR_NAME].up.wait()
         node, call = (
             system.actors[REGISTRY_ACTOR_NAME].node,
-            partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0),
+            partial(driver.peers.registry.perform, seconds=90.0),
         )
         for number, days in enumerate((40, -40)):
             database = await prepared(driver, "shop")
             await insert(database, number)
             node.wall_us = days * 86_400_000_000
-            await call("delete", "shop")
+            await call(DeleteDatabase(database="shop"))
             node.wall_us = 0
             await asyncio.sleep(60)
         registry = system.service(REGISTRY_ACTOR_NAME)
         await registry._cold_remover.remove_expired_data(registry._settings.cold_stores[0])
-        await call("undelete", "shop")
+        await call(UndeleteDatabase(database="shop"))
         assert await rows(await driver.connect("shop")) == [1]
 
     used(use)
@@ -132,13 +133,11 @@ def test_undelete_restores_every_setting() -> None:
     settings |= {"limits": "{}"}  # test_tenant_limits.py covers limits
 
     async def use(system: System, driver: Driver) -> None:
-        call = partial(driver.peers.call, REGISTRY_ACTOR_NAME, seconds=90.0)
-        await call(
-            "create", "shop", "weur", "", "disabled", "", None, "", "dedicated", LocationRequest("region")
-        )
+        call = partial(driver.peers.registry.perform, seconds=90.0)
+        await call(CreateDatabase("shop", "weur", "disabled", "dedicated", "region"))
         await (await driver.connect("shop")).exec("CREATE TABLE t (n)")
-        await call("delete", "shop")
-        assert (await call("undelete", "shop")).primary_host_actor == ""
+        await call(DeleteDatabase(database="shop"))
+        assert (await call(UndeleteDatabase(database="shop"))).host == ""
         run = system.actors[REGISTRY_ACTOR_NAME].service._catalogue.run_statement
         columns = [name for (name,) in await run("SELECT name FROM pragma_table_info('databases')")]
         (row,) = await run("SELECT * FROM databases")
@@ -160,11 +159,11 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
         database = await prepared(driver, "shop")
         databases, call = (
             system.actors[REGISTRY_ACTOR_NAME].service._databases,
-            partial(driver.peers.call, REGISTRY_ACTOR_NAME),
+            driver.peers.registry.perform,
         )
         settled = asyncio.Event()
         system.actors[primary_actor_name("shop")].service._restart_timer.start = settled.set
-        delete = partial(call, "delete", "shop", seconds=180.0)
+        delete = partial(call, DeleteDatabase(database="shop"), seconds=180.0)
         deleting = None if rest_seconds else asyncio.create_task(delete())
         await settled.wait()
         async with databases.lock_database_name("shop"):
@@ -173,7 +172,7 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
             await insert_many(database, range(20))
         await asyncio.sleep(1)
         await (deleting or delete())
-        await call("undelete", "shop", seconds=90.0)
+        await call(UndeleteDatabase(database="shop"), seconds=90.0)
         assert await rows(await driver.connect("shop")) == [*range(20)]
 
     used(use, rest_seconds=rest_seconds)
@@ -187,7 +186,7 @@ def test_unacknowledged_deletion_stops_the_old_actors(dies: bool) -> None:
         await system.actors[REGISTRY_ACTOR_NAME].up.wait()
         registry = system.actors[REGISTRY_ACTOR_NAME].service
         assert isinstance(registry, Registry)
-        await registry.ready()
+        await registry.perform(WaitUntilReady())
         delete = registry._catalogue.delete  # pyright: ignore[reportPrivateUsage]
 
         async def unheard(*arguments: Any) -> None:
@@ -204,7 +203,7 @@ def test_unacknowledged_deletion_stops_the_old_actors(dies: bool) -> None:
             await insert(await prepared(driver, "shop"), 1)
             old = core_of(system).database_id
             with pytest.raises(Unreachable if dies else OutcomeUnknown):
-                await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
+                await driver.peers.registry.perform(DeleteDatabase(database="shop"))
             async with asyncio.timeout(30):
                 assert await rows(await prepared(driver, "shop")) == []
 
@@ -224,7 +223,7 @@ def test_unacknowledged_deletion_stops_the_old_actors(dies: bool) -> None:
 def test_handle_of_deleted_database_cannot_restore_its_successor() -> None:
     async def use(system: System, driver: Driver) -> None:
         former = await prepared(driver, "shop")
-        await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", "shop")
+        await driver.peers.registry.perform(DeleteDatabase(database="shop"))
         database = await prepared(driver, "shop")
         await insert(database, 0)
         await asyncio.sleep(5)

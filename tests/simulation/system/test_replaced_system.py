@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from tests.simulation.system.helpers import insert, rows, used
-from tests.simulation.system.placement import ask, created
+from tests.simulation.system.placement import ask, created, registry_status
 from tests.simulation.system.system import REGISTRY_ID, SYSTEM
 
 from raylite.actors.cold import marker
@@ -14,6 +14,7 @@ from raylite.actors.cold.recovery import plan_recovery, upload_epoch_start_entry
 from raylite.actors.cold.succession import CHECK_SECONDS
 from raylite.protocol.config import Config
 from raylite.protocol.errors import NotAllowed, Unreachable
+from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.versions import DATA_FORMAT_VERSION
 
 pytestmark = pytest.mark.slow
@@ -40,8 +41,8 @@ def test_cut_off_system_refuses_writes_once_it_reaches_the_bucket(placement):
         await asyncio.sleep(CHECK_SECONDS + 1)
         await assert_refuses_writes(database)
         with pytest.raises(NotAllowed, match="has been replaced"):
-            await ask(driver, "create", "new", "", "", "auto")
-        assert "has been replaced" in " ".join((await ask(driver, "status")).problems)
+            await ask(driver, CreateDatabase("new"))
+        assert "has been replaced" in " ".join((await registry_status(driver)).problems)
 
         system.bucket.error = OUTAGE
         system.kill("primary:shop")

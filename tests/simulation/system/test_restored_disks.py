@@ -14,7 +14,9 @@ from raylite.actors.registry.lifecycle import removal
 from raylite.actors.registry.repair import reconciler
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, NotPrimary, Unreachable
+from raylite.protocol.operations import SetPlacement
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
+from raylite.runtime.ports.registry import RecoverDatabase, StartDrain
 
 pytestmark = pytest.mark.slow
 
@@ -82,9 +84,9 @@ def test_closed_database_is_not_moved_away_from_the_only_evidence(cause):
             hosts = shop.system.service(REGISTRY_ACTOR_NAME)._balancer._hosts
             elsewhere = next(one for one in hosts.host_names if hosts[one].node != node)
             hosts.choose_host = lambda *_: asyncio.sleep(0, elsewhere)
-            await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "set_placement", "shop", "shared")
+            await shop.driver.peers.registry.perform(SetPlacement("shared", database="shop"))
         elif cause == "drain":
-            await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "start_node_drain", node)
+            await shop.driver.peers.registry.perform(StartDrain(node))
         elif cause == "full disk":
             shop.system.service(
                 next(one for one in shop.nodes if shop.nodes[one] == node)
@@ -206,7 +208,7 @@ def test_follower_with_writes_that_a_recovery_gave_up_can_rejoin():
             give_up(shop.system, one, shop.id)
         shop.stop([gone])
         shop.system.bucket.error = None
-        await shop.driver.peers.call(REGISTRY_ACTOR_NAME, "recover", "shop", [gone], seconds=60)
+        await shop.driver.peers.registry.perform(RecoverDatabase("shop", [gone]), seconds=60)
         assert await rows(shop.db) == [1]
         shop.start([gone])
         await asyncio.sleep(3 * limits.LOG_COMPACTION_DELAY_SECONDS)

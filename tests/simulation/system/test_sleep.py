@@ -22,6 +22,7 @@ from raylite.policies.placement import hosts
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error, Overloaded, Unreachable
+from raylite.protocol.operations import RenameDatabase
 from raylite.protocol.replication import messages as m
 
 SHOP = "primary:shop"
@@ -307,7 +308,7 @@ def test_sleeper_is_forked_restored_and_renamed():
         await asleep(system)
         await database.restore(before)
         await asleep(system)
-        await driver.peers.call("registry", "rename", "shop", "store")
+        await driver.peers.registry.perform(RenameDatabase("store", database="shop"))
         assert await rows(await driver.connect("store")) == [1]
 
     with_sleeping_shop(use)

@@ -11,8 +11,9 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.cluster.survey import assign_followers_to_nodes
 from raylite.actors.startup.data_directory import DirectoryContents
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, FollowerNodeCountTarget
+from raylite.protocol.system import FollowerNodeCountTarget
 from raylite.runtime.ports.cluster import DiskScanResult
+from raylite.runtime.ports.registry import GetOrCreateDatabase
 
 UNHELD = "node-5"
 
@@ -40,9 +41,7 @@ def test_sixth_node_is_taken_only_after_a_storage_node_is_lost(monkeypatch):
         driver = system.driver("client", "apac")
 
         async def use():
-            await driver.peers.call(
-                REGISTRY_ACTOR_NAME, "get_or_create_database", "shop", "apac", "", "shared", seconds=60
-            )
+            await driver.peers.registry.perform(GetOrCreateDatabase("shop", "apac", "", "shared"), seconds=60)
             database = await prepared(driver, "shop")
             await insert(database, 1)
             await asyncio.sleep(10)

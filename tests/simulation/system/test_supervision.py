@@ -15,6 +15,7 @@ from raylite.protocol import limits
 from raylite.protocol.config import DEFAULT_CONFIG, Config
 from raylite.protocol.restarts import RestartCause
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.runtime.ports.registry import Wake
 
 ACTORS = ["primary:a", "replica:a:weur", "host:enam:0", ROUTING_ACTOR_NAME]
 
@@ -148,7 +149,7 @@ def test_few_processes_start_at_a_time_and_primaries_go_first(reported):
         for name in names:
             await driver.entry(name)
         system.start_seconds = (5, 6)
-        wakes = asyncio.gather(*(ask(driver, "wake", name) for name in names))
+        wakes = asyncio.gather(*(ask(driver, Wake(name)) for name in names))
         most = 0
         while len(dedicated(system)) < 4 * len(names):
             most = max(most, sum(not system.actors[name].up.is_set() for name in dedicated(system)))
@@ -166,7 +167,7 @@ def test_new_registry_starts_the_actors_that_waited_for_their_turn():
     async def use(system, driver):
         system.start_seconds = (5, 6)
         await driver.entry("a")
-        await ask(driver, "wake", "a")
+        await ask(driver, Wake("a"))
         assert dedicated(system) == ["primary:a"]
         system.kill(REGISTRY_ACTOR_NAME)
         await until(lambda: len(dedicated(system)) == 4)

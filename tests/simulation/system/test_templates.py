@@ -38,7 +38,9 @@ from raylite.actors.cold.listing import list_database_ids
 from raylite.actors.primary import archive_maintenance, scrubbing, templates
 from raylite.protocol.config import Config
 from raylite.protocol.errors import StorageFull
+from raylite.protocol.operations import DeleteDatabase, EraseDatabase, UndeleteDatabase
 from raylite.runtime.platform import machine
+from raylite.runtime.ports.registry import WaitUntilReady
 
 TEMPLATE_BYTES = 600_000
 
@@ -57,7 +59,9 @@ async def fork_twice(driver, parent, name):
     """Return the second fork of a state. The first one is erased, because it has the parent's deleted rows."""
     await parent.fork(f"{name}-first")
     second = await parent.fork(name)
-    assert (await driver.peers.call("registry", "erase", f"{name}-first", seconds=60)).is_complete
+    assert (
+        await driver.peers.registry.perform(EraseDatabase(database=f"{name}-first"), seconds=60)
+    ).is_complete
     return second
 
 
@@ -235,8 +239,8 @@ def test_forks_of_forks_and_of_past_states_and_undeleted_databases():
             await fork_twice(driver, past, "of-past"),
         ]
         for name in ("tenant", "template"):
-            await driver.peers.call("registry", "delete", name, seconds=60)
-            await driver.peers.call("registry", "undelete", name, seconds=60)
+            await driver.peers.registry.perform(DeleteDatabase(database=name), seconds=60)
+            await driver.peers.registry.perform(UndeleteDatabase(database=name), seconds=60)
         shared.append(await driver.connect("tenant"))
         await pass_days(system, BOUND_DAYS + 1)
         check_gone(system.bucket)
@@ -261,7 +265,7 @@ def test_removed_template_leaves_only_the_rows_of_its_forks(operation):
         check_gone(system.bucket)
         check_small(system, fork)
         await check_intact(fork)
-        await driver.peers.call("registry", "erase", "tenant", seconds=60)
+        await driver.peers.registry.perform(EraseDatabase(database="tenant"), seconds=60)
         await pass_days(system, 2)
         assert not objects_with(system.bucket, "kept")
 
@@ -299,7 +303,7 @@ def test_encrypted_fork_and_its_backup_outlive_the_template():
             return [bool(marker_search.objects_with(SECRET, one)) for one in stores]
 
         await until(lambda: system.service("registry"))
-        await driver.peers.call("registry", "ready")
+        await driver.peers.registry.perform(WaitUntilReady())
         backup = Bucket(system.loop, clock)
         unlocked = encryption.EncryptedStore(backup)
         template, _ = await create_template(driver)
@@ -307,7 +311,7 @@ def test_encrypted_fork_and_its_backup_outlive_the_template():
         fork_id = fork._executor.database_id
         await asyncio.to_thread(back_up, [REGISTRY_ID, fork_id, template._executor.database_id])
         assert await asyncio.to_thread(find_secret) == [True, True]
-        await driver.peers.call("registry", "erase", "template", seconds=60)
+        await driver.peers.registry.perform(EraseDatabase(database="template"), seconds=60)
         for _ in range(BOUND_DAYS):
             await pass_days(system, 1)
             ends = await asyncio.to_thread(back_up, [REGISTRY_ID, fork_id])

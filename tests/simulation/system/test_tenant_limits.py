@@ -1,19 +1,20 @@
 """A database keeps its limits through every event that gives it a new primary."""
 
 import asyncio
-from functools import wraps
 
 import pytest
 from tests.simulation.system.helpers import core_of, insert, replace_primary, rows, until, used
 from tests.simulation.system.workload import prepared
+from tests.support.registry import intercept
 
 from raylite.actors.features.vectors import indexing
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
-from raylite.actors.registry.registry import Registry
 from raylite.protocol.config import Config
 from raylite.protocol.database_limits import DatabaseLimits, VersionedLimits
 from raylite.protocol.errors import NotAllowed, PartlyApplied, StatementError, Unreachable
+from raylite.protocol.operations import SetLimits
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
+from raylite.runtime.ports.registry import GetLimits
 
 pytestmark = pytest.mark.slow
 
@@ -55,8 +56,8 @@ def test_next_registry_delivers_limits_that_were_only_stored(placement, monkeypa
         with monkeypatch.context() as patch:
             patch.setattr(DatabaseActorReconciler, "_send_limits", lambda *_: asyncio.sleep(60))
             with pytest.raises(Unreachable):
-                await driver.peers.call(
-                    REGISTRY_ACTOR_NAME, "set_limits", "shop", "", {"read_only": True}, seconds=1
+                await driver.peers.registry.perform(
+                    SetLimits({"read_only": True}, database="shop"), seconds=1
                 )
         await insert(database, 1)
         system.kill(REGISTRY_ACTOR_NAME)
@@ -99,12 +100,9 @@ def test_group_commit_keeps_the_limit():
 
 
 def test_restarted_primary_waits_for_its_current_limits(monkeypatch):
-    current_limits = Registry.current_limits
-
-    @wraps(current_limits)
-    async def slowly(self, database_id):
+    async def slowly(perform, operation):
         await asyncio.sleep(1.5)
-        return await current_limits(self, database_id)
+        return await perform(operation)
 
     async def use(system, driver):
         database = await prepared(driver, "shop")
@@ -119,17 +117,16 @@ def test_restarted_primary_waits_for_its_current_limits(monkeypatch):
         with pytest.raises(NotAllowed, match="protected"):
             await driver.peers.call(PRIMARY, "restore", database._executor.database_id, bookmark)
 
-    monkeypatch.setattr(Registry, "current_limits", slowly)
+    intercept(monkeypatch, GetLimits, slowly)
     used(use, config=Config(placement="dedicated"))
 
 
 def test_restarted_primary_opens_without_the_registry_and_gets_its_limits_later(monkeypatch):
-    current_limits, is_reachable = Registry.current_limits, False
+    is_reachable = False
 
-    @wraps(current_limits)
-    async def if_reachable(self, database_id):
+    async def if_reachable(perform, operation):
         await asyncio.sleep(0 if is_reachable else 60)
-        return await current_limits(self, database_id)
+        return await perform(operation)
 
     async def use(system, driver):
         nonlocal is_reachable
@@ -143,7 +140,7 @@ def test_restarted_primary_opens_without_the_registry_and_gets_its_limits_later(
         await check_read_only(database)
         assert not (await system.service("primary:shop").status()).problems
 
-    monkeypatch.setattr(Registry, "current_limits", if_reachable)
+    intercept(monkeypatch, GetLimits, if_reachable)
     used(use, config=Config(placement="dedicated"))
 
 

@@ -23,12 +23,14 @@ from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.placement import host_supervisor
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase, SetLimits, UndeleteDatabase
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
     ROUTING_ACTOR_NAME,
     database_of_actor,
     primary_actor_name,
 )
+from raylite.runtime.ports.registry import GetOverview, LookUp
 
 slow = pytest.mark.slow
 
@@ -61,7 +63,7 @@ class Fleet:
 
         async def create(name):
             async with slots:
-                await self.call("create", name, "enam", "", "disabled", "", None, "", "shared")
+                await self.call(CreateDatabase(name, "enam", "disabled", "shared"))
                 self.handles[name] = await prepared(self.program, name)
                 await insert(self.handles[name], 0)
 
@@ -73,10 +75,8 @@ class Fleet:
         await asyncio.gather(*(self.program.start(create(f"fleet-{number}")) for number in range(count)))
         await asyncio.sleep(SETTLE_SECONDS)
 
-    def call(self, method, *arguments):
-        return self.program.start(
-            self.program.peers.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=90)
-        )
+    def call(self, operation):
+        return self.program.start(self.program.peers.registry.perform(operation, seconds=90))
 
     def insert(self, name, number):
         return self.program.start(insert(self.handles[name], number))
@@ -125,7 +125,7 @@ def lose_home(opens, path, count, in_use):
         await until(lambda: fleet.count_in("enam"), world.CONVERGENCE_SECONDS, pause=0.25)
         await until(lambda: fleet.count_in("enam") == count, 15, pause=0.25)
         await asyncio.sleep(2 * unopened.UPLOAD_CHECK_SECONDS)
-        await fleet.call("overview")
+        await fleet.call(GetOverview())
         assert [*opens] == ["fleet-0"]
         assert await fleet.rows(f"fleet-{count - 1}") == [0]
 
@@ -270,8 +270,8 @@ async def upload_for_a_backup(fleet):
 
 async def upload_for_a_deletion(fleet):
     await lose_host_before_the_upload(fleet)
-    await fleet.call("delete", "fleet-0")
-    await fleet.call("undelete", "fleet-0")
+    await fleet.call(DeleteDatabase(database="fleet-0"))
+    await fleet.call(UndeleteDatabase(database="fleet-0"))
     fleet.handles["fleet-0"] = await fleet.program.start(fleet.program.connect("fleet-0"))
     assert await fleet.rows("fleet-0") == [0, 1]
 
@@ -316,7 +316,7 @@ def test_host_that_trusts_an_unopened_tenant_is_detected(case, monkeypatch):
 def test_lost_follower_of_an_unopened_tenant_is_refilled():
     async def case(fleet):
         await fleet.restart_hosts()
-        entry = await fleet.call("lookup", "fleet-0")
+        entry = await fleet.call(LookUp("fleet-0"))
         member = entry.members.current[-1]
         give_up(fleet.system, member.follower, entry.database_id)
         logs = fleet.system.actors[member.follower].service._log_store._logs
@@ -406,13 +406,13 @@ class Stranded:
         self.system = system
         self.admin, self.app = system.driver("admin", "enam"), system.driver("app", "enam")
 
-    def call(self, method, *arguments):
-        return self.admin.start(self.admin.peers.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=90))
+    def call(self, operation):
+        return self.admin.start(self.admin.peers.registry.perform(operation, seconds=90))
 
     async def create(self, *, is_lost, misses_limits):
         system, handles = self.system, {}
         for name in (f"fleet-{number}" for number in range(4)):
-            await self.call("create", name, "enam", "", "disabled", "", None, "", "shared")
+            await self.call(CreateDatabase(name, "enam", "disabled", "shared"))
             handles[name] = await self.app.start(prepared(self.app, name))
             await self.app.start(insert(handles[name], 0))
         await asyncio.sleep(40)
@@ -429,7 +429,7 @@ class Stranded:
         others = {registry, system.actors[ROUTING_ACTOR_NAME].node.name} - {old.node.name}
         system.network.cut(side, sorted(others))
         await asyncio.sleep(10 if is_lost else 45)
-        new = system.service((await self.call("lookup", self.name)).primary_host_actor)
+        new = system.service((await self.call(LookUp(self.name))).primary_host_actor)
         assert new.name != old.name
         self.new_guests = new.guest_supervisor
         assert primary_actor_name(self.name) in self.new_guests.unopened
@@ -446,7 +446,7 @@ class Stranded:
 
         reconciler._send_limits = send_elsewhere
         with pytest.raises(Unreachable):
-            await self.call("set_limits", self.name, "", {"read_only": True})
+            await self.call(SetLimits({"read_only": True}, database=self.name))
 
     async def connect(self):
         return await self.admin.start(self.admin.connect(self.name))
@@ -478,7 +478,7 @@ async def limit_during_the_takeover(tenant):
 
 async def hibernate(tenant):
     await asyncio.sleep(130)
-    assert (await tenant.call("lookup", tenant.name)).is_hibernating
+    assert (await tenant.call(LookUp(tenant.name))).is_hibernating
 
 
 async def stop(tenant):
@@ -496,7 +496,7 @@ async def back_up(tenant):
 
 
 async def delete(tenant):
-    await tenant.call("delete", tenant.name)
+    await tenant.call(DeleteDatabase(database=tenant.name))
 
 
 def strand(step, *, is_lost=False, misses_limits=False, **options):

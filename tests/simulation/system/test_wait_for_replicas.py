@@ -8,7 +8,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.protocol.config import Config
 from raylite.protocol.errors import DatabaseNotFound, Unreachable
-from raylite.protocol.operations import StartReplicas
+from raylite.protocol.operations import DeleteDatabase, StartReplicas
 from raylite.protocol.status import ActorHealth
 
 pytestmark = pytest.mark.slow
@@ -88,7 +88,7 @@ def test_replica_that_clients_still_avoid_is_not_ready():
 def test_deleted_database_is_reported():
     async def use(system, driver):
         database = await prepared(driver, "shop")
-        await driver.peers.call("registry", "delete", "shop")
+        await driver.peers.registry.perform(DeleteDatabase(database="shop"))
         with pytest.raises(DatabaseNotFound):
             await database.wait_for_replicas()
 

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
+from tests.simulation.system.placement import ask
 from tests.simulation.system.reads import ALL, PRIMARY, REPLICA, delay_reads, near_session
 from tests.simulation.system.workload import prepared
 
@@ -16,7 +17,7 @@ from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.config import Config
 from raylite.protocol.errors import DatabaseNotFound, LimitExceeded, Overloaded
-from raylite.protocol.system import REGISTRY_ACTOR_NAME
+from raylite.protocol.operations import DeleteDatabase, SetPlacement
 from raylite.router.query.read import ReadRequest
 from raylite.router.query.watch import wait_for_commit
 from raylite.runtime.platform import machine
@@ -42,10 +43,6 @@ class Consumer:
         await until(lambda: self.task.done() or self.states[-1:] == [state], seconds)
         assert not self.task.done(), self.task.exception()
         return self.results[-1]
-
-
-async def ask(driver, method, *arguments):
-    return await driver.peers.call(REGISTRY_ACTOR_NAME, method, *arguments, seconds=60.0)
 
 
 @pytest.mark.slow
@@ -87,7 +84,7 @@ def test_live_query_survives_failures_moves_and_a_restore_until_the_database_is_
         system.kill(REPLICA)
         await write(2)
         for number, placement in ((3, "shared"), (4, "dedicated")):
-            await ask(driver, "set_placement", "shop", placement)
+            await ask(driver, SetPlacement(placement, database="shop"))
             await until(lambda placement=placement: (PRIMARY in system.guests) == (placement == "shared"))
             await write(number)
         await db.restore(first[0].bookmark)
@@ -96,7 +93,7 @@ def test_live_query_survives_failures_moves_and_a_restore_until_the_database_is_
             assert one.states[-6:] == [[*range(count)] for count in (1, 2, 3, 4, 5, 1)]
             bookmarks = [result.bookmark for result in one.results]
             assert bookmarks == sorted(bookmarks)
-        await ask(driver, "delete", "shop")
+        await ask(driver, DeleteDatabase(database="shop"))
         for one in consumers:
             with pytest.raises(DatabaseNotFound):
                 await asyncio.wait_for(one.task, 15)

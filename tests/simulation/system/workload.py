@@ -17,8 +17,10 @@ from raylite.client.sessions import AsyncSession
 from raylite.client.statements import AsyncStatement
 from raylite.protocol import limits
 from raylite.protocol.errors import DatabaseNotFound, Error, OutcomeUnknown, PartlyApplied, TransactionLost
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.protocol.operations import DeleteDatabase, SetPlacement
+from raylite.protocol.system import primary_actor_name
 from raylite.runtime.platform import machine
+from raylite.runtime.ports.registry import RecoverDatabase
 
 TABLE = "CREATE TABLE IF NOT EXISTS t (n INTEGER, pad AS (zeroblob(999 + 0 * n)) STORED)"
 """A page has few rows, so most are not written again."""
@@ -315,7 +317,7 @@ async def come_and_go(driver: Driver, name: str, chance: Random, times: int) -> 
         await asyncio.sleep(chance.uniform(0, 2))
         while True:
             try:
-                await driver.peers.call(REGISTRY_ACTOR_NAME, "delete", name)
+                await driver.peers.registry.perform(DeleteDatabase(database=name), seconds=10.0)
             except DatabaseNotFound:
                 break
             except Error:
@@ -329,7 +331,7 @@ async def replace_followers(
     for _ in range(times):
         await asyncio.sleep(chance.uniform(0.5, 3))
         with contextlib.suppress(Error):
-            await driver.peers.call(REGISTRY_ACTOR_NAME, "recover", name, (), seconds=20.0)
+            await driver.peers.registry.perform(RecoverDatabase(name, ()), seconds=20.0)
             raise Violation(f"{name} was rebuilt though a quorum had it")
         with contextlib.suppress(Error):
             follower = chance.choice(followers)
@@ -360,8 +362,8 @@ async def move(driver: Driver, name: str, chance: Random, times: int) -> None:
     for number in range(times):
         await asyncio.sleep(chance.uniform(0.5, 5))
         with contextlib.suppress(Error):
-            await driver.peers.call(
-                REGISTRY_ACTOR_NAME, "set_placement", name, ("dedicated", "shared")[number % 2]
+            await driver.peers.registry.perform(
+                SetPlacement(("dedicated", "shared")[number % 2], database=name), seconds=10.0
             )
 
 

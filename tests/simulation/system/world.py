@@ -19,6 +19,7 @@ from tests.simulation.system.ray_model import RaySystem, Topology
 from tests.simulation.system.room import QUICKER
 from tests.simulation.system.system import REGIONS
 from tests.simulation.system.workload import Ledger, check, prepared
+from tests.support.registry import all_entries
 
 from raylite.client.admin.primaries import fetch_actor_statuses
 from raylite.client.database import AsyncDatabase
@@ -27,6 +28,7 @@ from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.config import Config
 from raylite.protocol.errors import DatabaseExists, Error
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup
+from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.quorum import majority
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
@@ -35,6 +37,7 @@ from raylite.protocol.system import (
     primary_actor_name,
     replica_actor_name,
 )
+from raylite.runtime.ports.registry import GetOverview
 
 SERVES = "every database serves"
 WAKES = "hibernating databases wake"
@@ -184,11 +187,11 @@ class World:
 
     async def _create(self, tenant: Tenant) -> None:
         program = self.programs[tenant.home]
-        arguments = tenant.name, tenant.home, "", tenant.replication, "", None, "", tenant.placement
+        creation = CreateDatabase(tenant.name, tenant.home, tenant.replication, tenant.placement)
 
         async def create() -> None:
             with contextlib.suppress(DatabaseExists):
-                await program.peers.call(REGISTRY_ACTOR_NAME, "create", *arguments)
+                await program.peers.registry.perform(creation, limits.ACTOR_CALL_TIMEOUT_SECONDS)
             tenant.created = await (await prepared(program, tenant.name)).info()
 
         async def connect(region: str) -> None:
@@ -385,10 +388,10 @@ class World:
         region, found = self.system.head.region, {}
         peers = self.programs[region].peers
         try:
-            overview = await peers.call(REGISTRY_ACTOR_NAME, "overview")
+            overview = await peers.registry.perform(GetOverview(), limits.ACTOR_CALL_TIMEOUT_SECONDS)
             statuses = await fetch_actor_statuses(overview.actors, peers.call)
             infos = await asyncio.gather(*(one.handles[region].info() for one in self.tenants))
-            entries = await peers.call(REGISTRY_ACTOR_NAME, "databases")
+            entries = await all_entries(peers.registry)
         except Error as error:
             return {STATUS: error.summary}
         if silent := {*overview.actors} - {one.actor for one in statuses}:

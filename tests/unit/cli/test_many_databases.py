@@ -5,8 +5,10 @@ import json
 from collections import Counter
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from tests.support.local_cli import cli
+from tests.support.registry import request_name
 from tests.support.virtual_loop import VirtualLoop
 
 from raylite.actors.backup.positions import read_positions
@@ -54,6 +56,8 @@ class Cluster:
         self.hung, self.down, self.moved = "", "", ""
 
     async def call(self, actor, method, *arguments, seconds=0.0):
+        if method == "perform":
+            method, arguments = request_name(method, arguments), msgspec.structs.astuple(arguments[0])
         self.calls.append((actor, method))
         if actor == self.down:
             raise Unreachable(actor, "it is down")
@@ -62,11 +66,11 @@ class Cluster:
         answer = getattr(self, method)(actor, *arguments)
         return await answer if asyncio.iscoroutine(answer) else answer
 
-    def list_database_page_by_id(self, _, after, limit):
+    def list_entries_by_id(self, _, after, limit):
         found = [one for one in self.entries if one.database_id > after]
         return sorted(found, key=lambda one: one.database_id)[:limit]
 
-    def list_database_page(self, _, pattern, after, limit, offset, awake):
+    def list_entries(self, _, pattern, after, limit, offset, awake):
         assert limit <= DATABASES_PER_LISTING_PAGE
         found = [
             one
@@ -80,7 +84,7 @@ class Cluster:
     def policy_and_failure(self, _):
         return b"", ""
 
-    def overview(self, _):
+    def get_overview(self, _):
         return SystemOverview(HOSTS, 1, TOTAL - AWAKE, hosted_database_count=AWAKE)
 
     def status(self, actor):
@@ -127,7 +131,7 @@ def cluster(monkeypatch):
 
 def test_list_fetches_only_the_first_page(cluster):
     result = cli("list")
-    assert (cluster.calls, len(cluster.fetched)) == ([("registry", "list_database_page")], 101)
+    assert (cluster.calls, len(cluster.fetched)) == ([("registry", "list_entries")], 101)
     assert result.stdout.splitlines()[2].split() == ["t-0001", "id1", "enam", "weur*", "host:enam:1"]
     assert "100 of 1,300 databases. For the next page, use --after t-0099" in result.stderr
 
@@ -166,7 +170,7 @@ def test_search_text_has_no_wildcards(text, expected):
 def test_status_calls_hosts_and_no_guest(cluster):
     text = cli("status", status=1).stdout
     assert cluster.calls == [
-        ("registry", "overview"),
+        ("registry", "get_overview"),
         ("routing", "policy_and_failure"),
         *((host, "status") for host in HOSTS),
     ]

@@ -11,12 +11,13 @@ from raylite.client import connecting, lifecycle
 from raylite.protocol.errors import InvalidName, Unreachable
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import Settings
+from raylite.runtime.ports.registry import RegistryClient, WaitUntilReady
 
 
 def test_a_process_that_has_left_its_cluster_starts_no_other() -> None:
     """Ray does that when it is asked for an actor; the fixture `no_ray` fails then."""
     with pytest.raises(Unreachable, match="has disconnected from the Ray cluster"):
-        asyncio.run(ray_calls.call("registry", "ready"))
+        asyncio.run(RegistryClient(ray_calls.call).perform(WaitUntilReady()))
 
 
 def test_a_system_that_cannot_be_joined_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:

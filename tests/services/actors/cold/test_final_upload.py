@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 from tests.support.cold_reading import cold_rows
+from tests.support.registry import request_name
 
 import raylite
 from raylite.actors.cluster import final_upload
@@ -13,6 +14,7 @@ from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.client.process import process
 from raylite.protocol.errors import Unreachable
+from raylite.protocol.operations import DeleteDatabase
 from raylite.router.background import background
 
 
@@ -30,7 +32,9 @@ def databases(tmp_path):
 def upload(path, before=None, *, closing=False):
     async def call(actor, method, *arguments, **options):
         if before is not None:
-            await before(*(arguments[:2] if method == "call_guest" else (actor, method)))
+            await before(
+                *(arguments[:2] if method == "call_guest" else (actor, request_name(method, arguments)))
+            )
         return await process.peers.call(actor, method, *arguments, **options)
 
     registry_id = DataDirectory(path).read_contents().system_record.registry_id
@@ -68,15 +72,13 @@ def test_database_deleted_during_the_upload_is_no_failure(tmp_path):
     async def delete(actor, _method):
         calls.append(actor)
         if actor == "primary:a" and calls.count(actor) == 2:
-            await process.peers.call("registry", "delete", "a")
+            await process.peers.registry.perform(DeleteDatabase(database="a"))
 
     assert upload(tmp_path, delete) == UploadReport(UploadOutcome.COMPLETE)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "broken", [("primary:a", "flush_to_cold_storage"), ("registry", "list_database_page")]
-)
+@pytest.mark.parametrize("broken", [("primary:a", "flush_to_cold_storage"), ("registry", "list_entries")])
 def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, broken):
     called = set()
 

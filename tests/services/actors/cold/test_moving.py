@@ -15,6 +15,7 @@ from raylite.client.process import process
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed
 from raylite.router.background import background
+from raylite.runtime.ports.registry import HibernateIfIdle
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +40,7 @@ def write(data, *numbers, name="shop", **options):
             newest = db.span().newest
         database_id = db.info().database_id
     wait_until(lambda: any(str(start) == newest for _, start in cold_move.read_log_starts(data)), 60)
-    wait_until(lambda: background.run(process.peers.call("registry", "hibernate_if_idle", database_id)), 60)
+    wait_until(lambda: background.run(process.peers.registry.perform(HibernateIfIdle(database_id))), 60)
     return database_id
 
 

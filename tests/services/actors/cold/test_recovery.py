@@ -26,6 +26,7 @@ from raylite.actors.registry.registry import Registry
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import BookmarkError, Corrupt, Error, ForeignDirectory
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase, UndeleteDatabase
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import UNREAD_RECOVERY_POINT, RecoveryPoint, RecoveryReport
 from raylite.protocol.replication.log_base import LogBase
@@ -39,6 +40,7 @@ from raylite.protocol.system import (
     primary_actor_name,
 )
 from raylite.protocol.versions import DATA_FORMAT_VERSION
+from raylite.runtime.ports.registry import GetRecoveryReport, LookUp, ReadRecoveryPoints, WaitUntilReady, Wake
 
 NODES = [Node(str(number), "enam") for number in range(5)]
 
@@ -87,15 +89,15 @@ class WholeSystem(LocalSystem):
         return found
 
     async def create(self, name: str) -> str:
-        entry = await self.registry.create(name, "enam", "enam", "disabled")
-        await self.registry.wake(name)
+        entry = await self.registry.perform(CreateDatabase(name, "enam", "disabled", near="enam"))
+        await self.registry.perform(Wake(name))
         await self.query(
             primary_actor_name(name), "CREATE TABLE t (n INTEGER)", database_id=entry.database_id
         )
         return entry.database_id
 
     async def write(self, name: str, *numbers: int) -> Bookmark:
-        database_id = (await self.registry.wake(name)).database_id
+        database_id = (await self.registry.perform(Wake(name))).database_id
         sql = "INSERT INTO t VALUES (?)"
         answers = [
             await self.query(primary_actor_name(name), sql, n, database_id=database_id) for n in numbers
@@ -103,7 +105,7 @@ class WholeSystem(LocalSystem):
         return Bookmark.parse(answers[-1].bookmark)
 
     async def rows(self, name: str, bookmark: str = "") -> list[object]:
-        database_id = (await self.registry.wake(name)).database_id
+        database_id = (await self.registry.perform(Wake(name))).database_id
         answer = await self.query(
             primary_actor_name(name), "SELECT n FROM t ORDER BY n", bookmark=bookmark, database_id=database_id
         )
@@ -151,7 +153,7 @@ def directory_of(path: Path) -> DataDirectory:
 async def within(system: WholeSystem, case: Callable[[], Awaitable[None]]) -> None:
     await system.start()
     try:
-        await system.registry.ready()
+        await system.registry.perform(WaitUntilReady())
         await case()
     finally:
         await system.stop()
@@ -179,8 +181,8 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
         await archiving_of(old.primary("late")).upload_log_through(committed_of(old.primary("late")))
 
     async def live_again() -> None:
-        await new.registry.read_recovery_points("")
-        found = await new.registry.recovered()
+        await new.registry.perform(ReadRecoveryPoints(""))
+        found = await new.registry.perform(GetRecoveryReport())
         assert [one.name for one in found.databases] == [REGISTRY_DATABASE_NAME, "shop", "stock"]
         for name in ("shop", "stock"):
             assert of(found, name).bookmark == str(held[name])
@@ -214,15 +216,15 @@ def test_only_the_archive_of_a_waking_database_is_read(tmp_path):
 
     async def live_again():
         assert await new.rows("shop") == [1]
-        found = await new.registry.recovered()
+        found = await new.registry.perform(GetRecoveryReport())
         assert of(found, "shop").bookmark
         assert of(found, "stock") == UNREAD_RECOVERY_POINT
         await new.write("shop", 2)
         await new.uploaded()
 
     async def live_a_third_time():
-        await third.registry.delete("stock")
-        await third.registry.undelete("stock", "")
+        await third.registry.perform(DeleteDatabase(database="stock"))
+        await third.registry.perform(UndeleteDatabase(database="stock"))
         assert (await third.rows("shop"), await third.rows("stock")) == ([1, 2], [1])
 
     asyncio.run(within(old := first(tmp_path), live))
@@ -263,7 +265,7 @@ def test_cut_after_each_step_the_next_start_goes_on_and_nothing_is_rebuilt_twice
         await new.end(REGISTRY_ACTOR_NAME)
         new.forget_connections()
         new.start_registry()
-        await new.registry.ready()
+        await new.registry.perform(WaitUntilReady())
 
     async def answers(name: str) -> bool:
         return primary_actor_name(name) in new.surroundings.services
@@ -291,14 +293,14 @@ def test_a_database_that_cannot_be_rebuilt_is_named_and_holds_no_other_up(tmp_pa
         await old.uploaded()
 
     async def live_again() -> None:
-        await new.registry.read_recovery_points("")
-        found = await new.registry.recovered()
+        await new.registry.perform(ReadRecoveryPoints(""))
+        found = await new.registry.perform(GetRecoveryReport())
         assert "snapshot" in of(found, "stock").problem
         assert await new.rows("shop") == [1]
         with pytest.raises(Corrupt, match="could not be rebuilt"):
-            await new.registry.lookup("stock")
+            await new.registry.perform(LookUp("stock"))
         await until(says_so)
-        await new.registry.delete("stock")
+        await new.registry.perform(DeleteDatabase(database="stock"))
         await new.create("stock")
 
     async def says_so() -> bool:

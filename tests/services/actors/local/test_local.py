@@ -33,8 +33,10 @@ from raylite.protocol.errors import (
     ParameterError,
     Unreachable,
 )
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase, UndeleteDatabase
+from raylite.protocol.system import primary_actor_name
 from raylite.runtime.ports.peers import PeerActorClient
+from raylite.runtime.ports.registry import GetOrCreateDatabase, LookUp
 
 TEST = """
 import pytest
@@ -126,7 +128,7 @@ def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) 
         runtime = Runtime(
             msgspec.structs.replace(settings, data_dir=str(tmp_path / "elsewhere")), peers=surroundings
         )
-        entry = await surroundings.call(REGISTRY_ACTOR_NAME, "create", "shop", "", LOCAL_NODE_ID, "auto")
+        entry = await surroundings.registry.perform(GetOrCreateDatabase("shop", near=LOCAL_NODE_ID))
         database = open_database_handle(runtime, entry, LOCAL_NODE_ID)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
         system._actors_by_name[primary_actor_name("shop")].environment.crash_and_restart_actor(
@@ -160,7 +162,7 @@ def run(directory: Path, case: Callable[[World], Awaitable[None]]) -> None:
 def test_fork_waits_briefly_for_a_quorum(tmp_path, monkeypatch, refusals):
     async def case(world):
         database = open_database_handle(
-            world.runtime, await world.ask("create", "shop", "", LOCAL_NODE_ID, "auto"), LOCAL_NODE_ID
+            world.runtime, await world.ask(GetOrCreateDatabase("shop", near=LOCAL_NODE_ID)), LOCAL_NODE_ID
         )
         await database.exec("CREATE TABLE t AS SELECT 7 AS n")
         call, attempts = world.surroundings.call, itertools.count()
@@ -191,7 +193,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
 
     async def case(world: World) -> None:
         database = open_database_handle(
-            world.runtime, await world.ask("create", "shop", "", LOCAL_NODE_ID, "auto"), LOCAL_NODE_ID
+            world.runtime, await world.ask(GetOrCreateDatabase("shop", near=LOCAL_NODE_ID)), LOCAL_NODE_ID
         )
         await database.exec("CREATE TABLE t (n)")
         call, numbers = world.surroundings.call, itertools.count()
@@ -217,7 +219,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
 def test_a_restore_that_cannot_begin_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def case(world: World) -> None:
         database = open_database_handle(
-            world.runtime, await world.ask("create", "shop", "", LOCAL_NODE_ID, "auto"), LOCAL_NODE_ID
+            world.runtime, await world.ask(GetOrCreateDatabase("shop", near=LOCAL_NODE_ID)), LOCAL_NODE_ID
         )
         await database.exec("CREATE TABLE t (n)")
         span = await database.span()
@@ -248,11 +250,11 @@ def test_a_deleted_database_leaves_no_connection_open(tmp_path: Path) -> None:
         for number in range(4):
             database = open_database_handle(
                 world.runtime,
-                await world.ask("create", f"x{number}", "", LOCAL_NODE_ID, "auto"),
+                await world.ask(GetOrCreateDatabase(f"x{number}", near=LOCAL_NODE_ID)),
                 LOCAL_NODE_ID,
             )
             await database.exec("CREATE TABLE t (n)")
-            await world.ask("delete", f"x{number}")
+            await world.ask(DeleteDatabase(database=f"x{number}"))
             await asyncio.sleep(0.2)
             counts.append(len(os.listdir("/proc/self/fd")))
         assert counts[-1] - counts[0] < 15, counts
@@ -266,7 +268,7 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
 
     async def case(world: World) -> None:
         ask, rows, acknowledged = world.ask, world.rows, set[int]()
-        shop = await ask("create", "shop", "", LOCAL_NODE_ID, "auto")
+        shop = await ask(GetOrCreateDatabase("shop", near=LOCAL_NODE_ID))
         database = open_database_handle(world.runtime, shop, LOCAL_NODE_ID)
         await database.exec("CREATE TABLE t (n)")
 
@@ -289,33 +291,37 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
         writers += [asyncio.create_task(insert_file(-number)) for number in range(1, 13)]
         while len(acknowledged) <= 50:
             await asyncio.sleep(0.01)
-        await ask("delete", "shop")
+        await ask(DeleteDatabase(database="shop"))
         await asyncio.gather(*writers)
         with pytest.raises(DatabaseNotFound):
-            await ask("lookup", shop.database_id)
-        back = await ask("undelete", "shop")
+            await ask(LookUp(shop.database_id))
+        back = await ask(UndeleteDatabase(database="shop"))
         kept = await rows(back)
         assert (back.name, acknowledged - kept) == ("shop", set())
-        assert (await ask("lookup", shop.database_id)).database_id == back.database_id != shop.database_id
-        assert (await ask("undelete", shop.database_id)).database_id == back.database_id, "it is there"
+        assert (await ask(LookUp(shop.database_id))).database_id == back.database_id != shop.database_id
+        assert (await ask(UndeleteDatabase(database=shop.database_id))).database_id == back.database_id, (
+            "it is there"
+        )
 
-        await ask("delete", "shop")
-        assert (await rows(await ask("undelete", shop.database_id))) == kept, "by the id that it had first"
-        back = await ask("lookup", shop.database_id)
-        await ask("delete", "shop")
-        await ask("create", "shop", "", LOCAL_NODE_ID, "auto")
+        await ask(DeleteDatabase(database="shop"))
+        assert (await rows(await ask(UndeleteDatabase(database=shop.database_id)))) == kept, (
+            "by the id that it had first"
+        )
+        back = await ask(LookUp(shop.database_id))
+        await ask(DeleteDatabase(database="shop"))
+        await ask(CreateDatabase("shop", near=LOCAL_NODE_ID))
         with pytest.raises(DatabaseExists):
-            await ask("undelete", back.database_id)
-        old = await ask("undelete", back.database_id, "old")
+            await ask(UndeleteDatabase(database=back.database_id))
+        old = await ask(UndeleteDatabase("old", database=back.database_id))
         assert (old.name, await rows(old)) == ("old", kept)
         with pytest.raises(NotAllowed, match="using undelete to rename database 'old'"):
-            await ask("undelete", old.database_id, "other")
+            await ask(UndeleteDatabase("other", database=old.database_id))
         with pytest.raises(DatabaseNotFound):
-            await ask("undelete", "never")
-        await ask("create", "empty", "", LOCAL_NODE_ID, "auto")
-        await ask("delete", "empty")
+            await ask(UndeleteDatabase(database="never"))
+        await ask(CreateDatabase("empty", near=LOCAL_NODE_ID))
+        await ask(DeleteDatabase(database="empty"))
         with pytest.raises(NotAllowed, match="which has no data in cold storage"):
-            await ask("undelete", "empty")
+            await ask(UndeleteDatabase(database="empty"))
 
     run(tmp_path, case)
 
@@ -328,13 +334,13 @@ def test_a_database_whose_deletion_fails_answers_again(
         raise Unreachable("the catalogue", "it has no quorum")
 
     async def case(world: World) -> None:
-        shop = await world.ask("create", "shop", "", LOCAL_NODE_ID, "auto")
+        shop = await world.ask(GetOrCreateDatabase("shop", near=LOCAL_NODE_ID))
         database = open_database_handle(world.runtime, shop, LOCAL_NODE_ID)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
         with monkeypatch.context() as patched:
             patched.setattr(Catalogue, "delete", refuse)
             with pytest.raises(Unreachable):
-                await world.ask("delete", "shop")
+                await world.ask(DeleteDatabase(database="shop"))
         async with asyncio.timeout(limits.RESTART_AFTER_QUIESCE_SECONDS / 2):
             assert await world.rows(shop) == {1}
 

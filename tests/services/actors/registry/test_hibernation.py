@@ -25,10 +25,22 @@ from raylite.protocol import limits
 from raylite.protocol.errors import NotPrimary, Unreachable
 from raylite.protocol.features.transfer import CloseTransferRequest, StartExportRequest
 from raylite.protocol.hosting import ProcessReport
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase
 from raylite.protocol.query import Mode, Query, Statement
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import REGISTRY_ACTOR_NAME
+from raylite.runtime.ports.registry import (
+    GetOrCreateDatabase,
+    GetOverview,
+    HibernateIfIdle,
+    LookUp,
+    RecordMembership,
+    ReportMissingPrimary,
+    ReportSilentPrimaries,
+    WaitUntilReady,
+    Wake,
+)
 
 ACTORS = ["primary:a", *(f"replica:a:{region}" for region in ("apac", "enam", "weur"))]
 
@@ -44,22 +56,22 @@ def hibernating(world: World) -> None:
 
 
 async def id_of(world: World, name: str) -> str:
-    return (await world.now.lookup(name)).database_id
+    return (await world.now.perform(LookUp(name))).database_id
 
 
 @pytest.mark.slow
 def test_a_new_database_has_followers_and_no_actors_until_it_is_woken(tmp_path: Path) -> None:
     async def case(world: World) -> None:
-        entry = await world.now.create("a", "weur", "enam", "auto")
+        entry = await world.now.perform(GetOrCreateDatabase("a", "weur", near="enam"))
         assert entry.is_hibernating
         assert entry.members is not None
         world.cluster.done[:] = [one for one in world.cluster.done if one[0] != "survey"]
         assert (world.cluster.done, world.cluster.table.routes) == ([], {})
-        overview = await world.now.overview()
+        overview = await world.now.perform(GetOverview())
         assert (overview.hibernating_database_count, overview.tolerated_node_losses) == (1, 2)
         assert not set(ACTORS) & set(overview.actors)
         world.cluster.up.clear()
-        woken = await world.now.wake("a")
+        woken = await world.now.perform(Wake("a"))
         assert not woken.is_hibernating
         assert "replica:a:weur" not in world.now._supervision.supervisors, "it waits for its primary"
         assert [one[:2] for one in world.cluster.done] == [("primary", "a")]
@@ -72,9 +84,9 @@ def test_a_new_database_has_followers_and_no_actors_until_it_is_woken(tmp_path: 
         await world.now._publisher.publish_pending_changes()
         assert list(world.cluster.table.routes) == ["a"]
         started = len(world.cluster.done)
-        await world.now.wake("a")
+        await world.now.perform(Wake("a"))
         assert len(world.cluster.done) == started  # what is awake is left alone
-        assert (await world.now.overview()).hibernating_database_count == 0
+        assert (await world.now.perform(GetOverview())).hibernating_database_count == 0
 
     run(tmp_path, case)
 
@@ -87,7 +99,7 @@ async def create_many(world: World) -> list[str]:
     """More databases without replicas than are woken at the same time."""
     names = [f"d{index:02}" for index in range(2 * at_once(world) + 1)]
     for name in names:
-        await world.now.create(name, "weur", "enam", "disabled")
+        await world.now.perform(CreateDatabase(name, "weur", "disabled", near="enam"))
     return names
 
 
@@ -99,7 +111,7 @@ def test_of_many_that_are_woken_at_once_few_start_at_the_same_time(tmp_path: Pat
     async def case(world: World) -> None:
         names = await create_many(world)
         world.cluster.up.clear()
-        woken = [asyncio.create_task(world.now.wake(name)) for name in names]
+        woken = [asyncio.create_task(world.now.perform(Wake(name))) for name in names]
         done, _ = await asyncio.wait(woken, timeout=1.0)
         assert len(done) == started(world) == at_once(world)
         world.cluster.up.set()
@@ -116,13 +128,13 @@ def test_who_waits_long_to_be_woken_is_told_so_and_can_ask_again(
     async def case(world: World) -> None:
         *others, last = await create_many(world)
         world.cluster.up.clear()
-        await asyncio.gather(*(world.now.wake(name) for name in others[: at_once(world)]))
+        await asyncio.gather(*(world.now.perform(Wake(name)) for name in others[: at_once(world)]))
         monkeypatch.setattr(waking, "_DATABASE_WAKE_TIMEOUT_SECONDS", 0.2)
         with pytest.raises(Unreachable, match="the database is waking"):
-            await world.now.wake(last)
+            await world.now.perform(Wake(last))
         monkeypatch.undo()
         world.cluster.up.set()
-        assert not (await world.now.wake(last)).is_hibernating
+        assert not (await world.now.perform(Wake(last))).is_hibernating
 
     run(tmp_path, case)
 
@@ -133,16 +145,16 @@ def test_an_idle_database_is_settled_then_its_actors_end_and_routers_are_told(tm
         await world.create("a")
         await world.create("b")
         hibernating(world)
-        assert await world.now.hibernate_if_idle(await id_of(world, "a"))
+        assert await world.now.perform(HibernateIfIdle(await id_of(world, "a")))
         done = [one for one in world.cluster.done if one[0] in ("quiesce", "kill")]
         assert (done[0], sorted(killed(world))) == (("quiesce", "primary:a"), ACTORS)
         assert list(world.cluster.table.routes) == ["b"]
-        asleep = await world.now.lookup("a")
+        asleep = await world.now.perform(LookUp("a"))
         assert (asleep.is_hibernating, asleep.members) == (True, world.cluster.settles)
-        await world.now.record_raft_membership(
-            asleep.database_id, Members((Member("follower:0", "of a former primary"),))
+        await world.now.perform(
+            RecordMembership(asleep.database_id, Members((Member("follower:0", "of a former primary"),)))
         )
-        assert (await world.now.lookup("a")).members == world.cluster.settles
+        assert (await world.now.perform(LookUp("a"))).members == world.cluster.settles
 
     run(tmp_path, case)
 
@@ -156,10 +168,10 @@ def test_what_is_in_use_or_not_safe_stays_awake(tmp_path: Path, why: str) -> Non
         world.cluster.idle_seconds -= why == "a copy was used"
         if why == "it cannot quiesce":
             world.cluster.settles = None
-        assert not await world.now.hibernate_if_idle(
-            "0" * 32 if why == "it is unknown" else await id_of(world, "a")
+        assert not await world.now.perform(
+            HibernateIfIdle("0" * 32 if why == "it is unknown" else await id_of(world, "a"))
         )
-        assert (killed(world), (await world.now.lookup("a")).is_hibernating) == ([], False)
+        assert (killed(world), (await world.now.perform(LookUp("a"))).is_hibernating) == ([], False)
 
     run(tmp_path, case)
 
@@ -173,16 +185,16 @@ def test_a_registry_that_dies_before_it_ends_the_actors_leaves_nobody_awake(tmp_
     async def case(world: World) -> None:
         await world.create("a")
         hibernating(world)
-        world.cluster.settles = (await world.now.lookup("a")).members
+        world.cluster.settles = (await world.now.perform(LookUp("a"))).members
         world.cluster.on_kill = dies
         with pytest.raises(Unreachable):
-            await world.now.hibernate_if_idle(await id_of(world, "a"))
+            await world.now.perform(HibernateIfIdle(await id_of(world, "a")))
         await world.system.end(REGISTRY_ACTOR_NAME)
         world.cluster.on_kill = None
         world.cluster.done.clear()
         world.registry()
-        await world.now.ready()
-        await world.now.report_primary_missing("a")
+        await world.now.perform(WaitUntilReady())
+        await world.now.perform(ReportMissingPrimary("a"))
 
         async def all_killed() -> bool:
             return len(killed(world)) >= len(ACTORS)
@@ -190,9 +202,9 @@ def test_a_registry_that_dies_before_it_ends_the_actors_leaves_nobody_awake(tmp_
         await until(all_killed)
         assert sorted(killed(world)) == ACTORS
         assert not any(one[0] in ("primary", "replica") for one in world.cluster.done)
-        assert await world.now.report_unresponsive_primaries([await id_of(world, "a"), "gone"]) == ("gone",)
+        assert await world.now.perform(ReportSilentPrimaries([await id_of(world, "a"), "gone"])) == ("gone",)
         assert not {*ACTORS} & world.now._supervision.supervisors.keys()
-        await world.now.wake("a")
+        await world.now.perform(Wake("a"))
         assert ("primary", "a") in world.cluster.done
 
     run(tmp_path, case)
@@ -201,10 +213,10 @@ def test_a_registry_that_dies_before_it_ends_the_actors_leaves_nobody_awake(tmp_
 @pytest.mark.slow
 def test_what_could_not_be_started_when_it_was_woken_is_tried_again(tmp_path: Path) -> None:
     async def case(world: World) -> None:
-        await world.now.create("a", "weur", "enam", "auto")
+        await world.now.perform(CreateDatabase("a", "weur", near="enam"))
         world.cluster.failing.add("a")
         with pytest.raises(Unreachable):
-            await world.now.wake("a")
+            await world.now.perform(Wake("a"))
         world.cluster.failing.clear()
 
         async def started() -> bool:
@@ -218,11 +230,11 @@ def test_what_could_not_be_started_when_it_was_woken_is_tried_again(tmp_path: Pa
 @pytest.mark.slow
 def test_a_deleted_database_that_was_asleep_leaves_its_name_free(tmp_path: Path) -> None:
     async def case(world: World) -> None:
-        first = await world.now.create("a", "weur", "enam", "auto")
-        await world.now.delete("a")
-        second = await world.now.create("a", "weur", "enam", "auto")
+        first = await world.now.perform(CreateDatabase("a", "weur", near="enam"))
+        await world.now.perform(DeleteDatabase(database="a"))
+        second = await world.now.perform(CreateDatabase("a", "weur", near="enam"))
         assert first.database_id != second.database_id
-        assert second.is_hibernating
+        assert second.asleep
 
     run(tmp_path, case)
 
@@ -334,7 +346,7 @@ def test_dedicated_primarys_report_starts_its_hibernation(tmp_path, after_second
             return supervisor.report is report and not world.now._hibernator._closing_by_host
 
         await until(is_handled)
-        assert (await world.now.lookup("a")).is_hibernating is hibernates
+        assert (await world.now.perform(LookUp("a"))).is_hibernating is hibernates
         assert sorted(killed(world)) == (ACTORS if hibernates else [])
 
     run(tmp_path, case)
@@ -362,8 +374,8 @@ def test_database_stays_awake_while_rays_head_is_down(tmp_path: Path) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(world.cluster, "live_nodes", no_head)
             with pytest.raises(Unreachable):
-                await world.now.hibernate_if_idle(await id_of(world, "a"))
+                await world.now.perform(HibernateIfIdle(await id_of(world, "a")))
         assert ("quiesce", "primary:a") not in world.cluster.done
-        assert await world.now.hibernate_if_idle(await id_of(world, "a"))
+        assert await world.now.perform(HibernateIfIdle(await id_of(world, "a")))
 
     run(tmp_path, case)

@@ -4,20 +4,11 @@ import pytest
 
 import raylite
 from raylite import dbapi
-from raylite.actors.registry.registry import Registry
 from raylite.client import catalogue, lifecycle
 
 
 @pytest.mark.slow
-def test_placement_reaches_the_registry(monkeypatch):
-    created, create = {}, Registry.create
-
-    async def record(registry, name, *arguments, **options):
-        entry = await create(registry, name, *arguments, **options)
-        created[name] = entry.placement_mode
-        return entry
-
-    monkeypatch.setattr(Registry, "create", record)
+def test_placement_reaches_the_registry():
     with raylite.local(settings=raylite.Config(), placement="dedicated"):
         assert lifecycle.settings().config.placement == "dedicated"
         raylite.init(placement="dedicated")
@@ -30,6 +21,7 @@ def test_placement_reaches_the_registry(monkeypatch):
         catalogue.create_database("d", placement="shared")
         with pytest.raises(raylite.ParameterError, match="not a placement"):
             raylite.connect("e", create=True, placement="hosted")
+        created = {name: raylite.connect(name).info().placement for name in raylite.list_databases()}
     assert created == {"a": "auto", "b": "shared", "c": "dedicated", "d": "shared"}
 
 

@@ -9,6 +9,7 @@ from unittest import mock
 import msgspec
 import pytest
 from tests.services.actors.registry.world import NODES, World, run
+from tests.support.registry import all_entries
 from tests.support.waiting import until
 
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
@@ -16,8 +17,20 @@ from raylite.actors.registry.overview import find_followers_holding_logs
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseExists, DatabaseNotFound, InvalidName, Unreachable
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase, SetReadReplication
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, Node
+from raylite.runtime.ports.registry import (
+    FindFormerMemberships,
+    GetOrCreateDatabase,
+    GetOverview,
+    LookUp,
+    PublishRoutingTable,
+    ReportMissingPrimary,
+    ReportSilentPrimaries,
+    WaitUntilReady,
+    Wake,
+)
 
 
 def test_a_database_is_made_with_five_followers_and_copies_in_every_region(tmp_path: Path) -> None:
@@ -46,7 +59,7 @@ def test_followers_that_do_not_answer_or_whose_node_is_gone_are_passed_over(tmp_
         with pytest.raises(Unreachable, match=r"needs 3 followers that respond .* found only 2\."):
             await world.create("c")
         world.system.start_follower(2)
-        entry = await world.now.lookup("c")
+        entry = await world.now.perform(LookUp("c"))
         assert entry.members is not None
 
     run(tmp_path, case)
@@ -59,7 +72,7 @@ def test_it_waits_for_followers_that_are_soon_back(tmp_path: Path) -> None:
         for number in range(3):
             await world.system.end(f"follower:{number}")
         await asyncio.sleep(limits.PEER_UNRESPONSIVE_SECONDS + 0.1)
-        asked = asyncio.create_task(world.now.lookup("a"))
+        asked = asyncio.create_task(world.now.perform(LookUp("a")))
         await asyncio.sleep(0.5)
         assert not asked.done()
         for number in range(3):
@@ -75,11 +88,11 @@ def test_without_a_quorum_it_still_says_who_should_be_there(tmp_path: Path) -> N
 
     async def case(world: World) -> None:
         await world.create("a")
-        before = await world.now.overview()
+        before = await world.now.perform(GetOverview())
         for number in range(3):
             await world.system.end(f"follower:{number}")
         await asyncio.sleep(limits.PEER_UNRESPONSIVE_SECONDS + 0.1)
-        found = await world.now.overview()
+        found = await world.now.perform(GetOverview())
         assert found.actors == before.actors
         assert "primary:a" in found.actors
 
@@ -88,11 +101,11 @@ def test_without_a_quorum_it_still_says_who_should_be_there(tmp_path: Path) -> N
 
 def test_a_follower_is_told_to_let_go_only_of_databases_that_others_hold(tmp_path: Path) -> None:
     async def case(world: World) -> None:
-        entry = await world.now.create("a", "weur", "enam", "auto")
+        entry = await world.now.perform(GetOrCreateDatabase("a", "weur", near="enam"))
         assert entry.members is not None
         for member in entry.members.current:
-            assert await world.now.find_former_memberships(member.follower, [entry.database_id]) == ()
-        assert await world.now.find_former_memberships("follower:77", [entry.database_id]) == (
+            assert await world.now.perform(FindFormerMemberships(member.follower, [entry.database_id])) == ()
+        assert await world.now.perform(FindFormerMemberships("follower:77", [entry.database_id])) == (
             entry.database_id,
         )
 
@@ -108,7 +121,7 @@ def test_what_may_still_be_lost_is_said_of_followers_that_hold_what_they_should(
         await world.create("a")
         losses: list[int] = []
         for number in range(3):
-            losses.append((await world.now.overview()).tolerated_node_losses)
+            losses.append((await world.now.perform(GetOverview())).tolerated_node_losses)
             await world.system.end(f"follower:{number}")
             (tmp_path / f"follower-{number}").rename(tmp_path / f"lost-{number}")
             world.system.start_follower(number)  # with an empty disk
@@ -124,7 +137,7 @@ def test_a_database_whose_creation_was_cut_off_is_none_that_may_be_lost(tmp_path
         with pytest.raises(Unreachable):
             await world.create("a")
         world.cluster.alive = list(NODES)
-        assert (await world.now.overview()).tolerated_node_losses == 2
+        assert (await world.now.perform(GetOverview())).tolerated_node_losses == 2
 
     run(tmp_path, case)
 
@@ -172,10 +185,10 @@ def test_a_database_whose_actors_do_not_start_holds_no_other_up_and_is_tried_aga
 @pytest.mark.slow
 def test_routers_are_told_of_a_database_whose_wake_failed_once_its_actors_are_there(tmp_path: Path) -> None:
     async def case(world: World) -> None:
-        await world.now.create("a", "", "enam", "auto")
+        await world.now.perform(CreateDatabase("a", near="enam"))
         world.cluster.failing.add("a")
         with pytest.raises(Unreachable):
-            await world.now.wake("a")
+            await world.now.perform(Wake("a"))
         world.cluster.failing.clear()
 
         async def told() -> bool:
@@ -194,7 +207,7 @@ def test_a_later_registrys_tables_are_newer_than_all_of_an_earlier_one(tmp_path:
         first = world.cluster.table.version
         await world.system.end(REGISTRY_ACTOR_NAME)
         world.registry()
-        await world.now.publish_routing_table()
+        await world.now.perform(PublishRoutingTable())
         assert world.cluster.table.version >> 32 > first >> 32
         assert sorted(world.cluster.table.routes) == ["a0", "a1", "a2"]
 
@@ -220,9 +233,9 @@ def test_a_routing_actor_with_another_table_gets_this_one(tmp_path: Path) -> Non
 def test_followers_are_told_which_databases_there_are_not(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.create("a")
-        entry = await world.now.lookup("a")
+        entry = await world.now.perform(LookUp("a"))
         own = world.system.database_id
-        assert await world.now.report_unresponsive_primaries([entry.database_id, own, "deleted"]) == (
+        assert await world.now.perform(ReportSilentPrimaries([entry.database_id, own, "deleted"])) == (
             "deleted",
         )
         assert ("kill", "primary:a") not in world.cluster.done
@@ -235,7 +248,7 @@ def test_report_of_a_missing_primary_recreates_logs_and_kills_nothing(tmp_path: 
     async def case(world: World) -> None:
         await world.create("a")
         with mock.patch.object(world.now._membership_repair, "recreate_missing_follower_logs") as recreate:
-            await world.now.report_primary_missing("a")
+            await world.now.perform(ReportMissingPrimary("a"))
         assert recreate.call_args.args[0].name == "a"
         assert ("kill", "primary:a") not in world.cluster.done
 
@@ -264,8 +277,8 @@ def test_a_region_whose_first_node_comes_later_gets_a_replica_of_what_wants_one_
     async def case(world: World) -> None:
         await world.create("a")
         for name, replication in (("asleep", "auto"), ("near", "weur"), ("both", "weur,oc")):
-            await world.now.create(name, "", "enam", replication)
-        assert (await world.now.lookup("a")).replica_regions == ("apac", "enam", "weur")
+            await world.now.perform(CreateDatabase(name, "", replication, near="enam"))
+        assert (await world.now.perform(LookUp("a"))).replica_regions == ("apac", "enam", "weur")
         world.cluster.alive.append(Node("late", "oc"))
         world.now._node_check.run_soon()  # pyright: ignore[reportPrivateUsage]
 
@@ -274,7 +287,7 @@ def test_a_region_whose_first_node_comes_later_gets_a_replica_of_what_wants_one_
 
         await until(routed)
         assert world.starts("replica:a:oc") == 1
-        found = {one.name: one.replica_regions for one in await world.now.databases()}
+        found = {one.name: one.replica_regions for one in await all_entries(world.now)}
         everywhere = ("apac", "enam", "oc", "weur")
         assert found == {"a": everywhere, "asleep": everywhere, "near": ("weur",), "both": ("oc", "weur")}
 
@@ -287,16 +300,16 @@ def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_p
         await world.system.end(REGISTRY_ACTOR_NAME)
         world.sites = [msgspec.structs.replace(one, node="0") for one in world.sites[:5]]
         del world.cluster.alive[1:]
-        await world.registry("another").ready()
-        await world.now.create("a", "", "enam", "auto")
-        assert (await world.now.overview()).tolerated_node_losses == 0
+        await world.registry("another").perform(WaitUntilReady())
+        await world.now.perform(CreateDatabase("a", near="enam"))
+        assert (await world.now.perform(GetOverview())).tolerated_node_losses == 0
         for number in (6, 7):
             world.system.start_follower(number)
         world.cluster.alive += [Node(str(number), "weur") for number in (5, 6, 7)]
         world.now._node_check.run_soon()  # pyright: ignore[reportPrivateUsage]
 
         async def has_room() -> bool:
-            return (await world.now.overview()).followers_share_nodes
+            return (await world.now.perform(GetOverview())).followers_share_nodes
 
         await until(has_room)
         leave = ("follower:4", "follower:3", "follower:2")
@@ -310,22 +323,26 @@ def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_p
 def test_where_replicas_are_can_be_changed_awake_and_asleep(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.create("a")
-        entry = await world.now.replicate("a", "weur,oc")
-        assert (entry.replication, entry.replica_regions) == ("weur,oc", ("weur",))
+        entry = await world.now.perform(SetReadReplication("weur,oc", database="a"))
+        assert (entry.replication, entry.replicas) == ("weur,oc", ("weur",))
         ended = {one[1] for one in world.cluster.done if one[0] == "kill"}
         assert ended == {"replica:a:enam", "replica:a:apac"}
         assert [one.region for one in world.cluster.table.routes["a"].replicas] == ["weur"]
         before = len(world.cluster.done)
-        assert (await world.now.replicate("a", "auto")).replica_regions == ("apac", "enam", "weur")
+        assert (await world.now.perform(SetReadReplication("auto", database="a"))).replicas == (
+            "apac",
+            "enam",
+            "weur",
+        )
         assert ("replica", "replica:a:apac") in world.cluster.done[before:]
-        sleeping = await world.now.create("b", "", "enam", "auto")
-        assert (await world.now.replicate("b", "disabled")).replica_regions == ()
+        sleeping = await world.now.perform(CreateDatabase("b", near="enam"))
+        assert (await world.now.perform(SetReadReplication("disabled", database="b"))).replicas == ()
         assert not [one for one in world.cluster.done if one[1:2] == ("replica:b:weur",) and one[0] != "kill"]
-        assert (await world.now.lookup(sleeping.database_id)).replication == "disabled"
+        assert (await world.now.perform(LookUp(sleeping.database_id))).replication == "disabled"
         with pytest.raises(InvalidName):
-            await world.now.replicate("a", "a region")
+            await world.now.perform(SetReadReplication("a region", database="a"))
         with pytest.raises(DatabaseNotFound):
-            await world.now.replicate("c", "auto")
+            await world.now.perform(SetReadReplication("auto", database="c"))
 
     run(tmp_path, case)
 
@@ -338,7 +355,7 @@ def test_a_name_that_is_given_away_meanwhile_is_not_touched(tmp_path: Path, miss
         async def delete() -> None:
             """Runs between the verdict and the restart."""
             supervision.check_lease = check_lease
-            await world.now.delete("a")
+            await world.now.perform(DeleteDatabase(database="a"))
             if again:
                 await world.create("a")
             world.cluster.done.clear()
@@ -356,16 +373,16 @@ def test_a_name_that_is_given_away_meanwhile_is_not_touched(tmp_path: Path, miss
 def test_a_deletion_of_an_id_leaves_another_database_of_that_name(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.create("a")
-        first = await world.now.lookup("a")
-        await world.now.delete("a")
+        first = await world.now.perform(LookUp("a"))
+        await world.now.perform(DeleteDatabase(database="a"))
         await world.create("a")
-        second = await world.now.lookup("a")
+        second = await world.now.perform(LookUp("a"))
         with pytest.raises(DatabaseNotFound):
-            await world.now.delete("a", first.database_id)
-        assert (await world.now.lookup("a")).database_id == second.database_id
-        await world.now.delete("a", second.database_id)
+            await world.now.perform(DeleteDatabase(database="a", database_id=first.database_id))
+        assert (await world.now.perform(LookUp("a"))).database_id == second.database_id
+        await world.now.perform(DeleteDatabase(database="a", database_id=second.database_id))
         with pytest.raises(DatabaseNotFound):
-            await world.now.lookup("a")
+            await world.now.perform(LookUp("a"))
 
     run(tmp_path, case)
 
@@ -381,7 +398,7 @@ def test_an_actor_that_could_not_be_ended_is_before_another_database_gets_it(tmp
 
         await world.create("a")
         world.cluster.on_kill = fail
-        await world.now.delete("a")
+        await world.now.perform(DeleteDatabase(database="a"))
         assert len(await world.create("b")) == 5, "another database does not wait for that"
         world.cluster.done.clear()
         world.cluster.on_kill = None
@@ -400,7 +417,7 @@ def test_a_deletion_waits_for_a_replacement_and_ends_whom_that_started(tmp_path:
 
         async def delete(actor: str) -> None:
             world.cluster.on_kill = None
-            deletions.append(asyncio.create_task(world.now.delete("a")))
+            deletions.append(asyncio.create_task(world.now.perform(DeleteDatabase(database="a"))))
             done, _ = await asyncio.wait(deletions, timeout=0.5)
             assert not done
 
@@ -425,22 +442,22 @@ def test_deletion_waits_for_the_completion_of_a_half_created_database(
         with pytest.raises(Unreachable):
             await world.create("a")
         world.cluster.alive = list(NODES)
-        (first,) = await world.now.databases()
+        (first,) = await all_entries(world.now)
         join, deletions = LogBootstrapper.create_initial_membership, []
 
         async def joined_late(bootstrapper: LogBootstrapper, entry: DatabaseEntry) -> Members:
             monkeypatch.undo()
             members = await join(bootstrapper, entry)
-            deletions.append(asyncio.create_task(world.now.delete("a")))
+            deletions.append(asyncio.create_task(world.now.perform(DeleteDatabase(database="a"))))
             done, _ = await asyncio.wait(deletions, timeout=0.1)
             assert not done
             return members
 
         monkeypatch.setattr(LogBootstrapper, "create_initial_membership", joined_late)
-        assert (await world.now.lookup("a")).database_id == first.database_id
+        assert (await world.now.perform(LookUp("a"))).database_id == first.database_id
         await asyncio.gather(*deletions)
         await world.create("a")
-        second = await world.now.lookup("a")
+        second = await world.now.perform(LookUp("a"))
         assert second.members is not None
         assert second.database_id != first.database_id
 

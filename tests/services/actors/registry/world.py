@@ -13,7 +13,9 @@ from tests.support.waiting import until
 
 from raylite.actors.registry.registry import Registry
 from raylite.protocol.config import Config
+from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, FollowerLocation, Node, PrimaryConfig
+from raylite.runtime.ports.registry import WaitUntilReady, Wake
 
 NODES = [Node(str(number), ("enam", "weur", "apac")[number % 3]) for number in range(6)]
 
@@ -31,7 +33,7 @@ class World:
     async def start(self) -> None:
         await self.system.start()
         self.system.start_follower(5)
-        await self.registry().ready()
+        await self.registry().perform(WaitUntilReady())
 
     def registry(self, directory: str = "registry") -> Registry:
         """Starts one, as if its database were the one that the system has."""
@@ -70,9 +72,9 @@ class World:
 
     async def create(self, name: str) -> list[str]:
         """Makes a database, wakes it, and returns its followers."""
-        await self.now.create(name, "weur", "enam", "auto")
+        await self.now.perform(CreateDatabase(name, "weur", near="enam"))
         before = self.starts(f"replica:{name}:weur")
-        entry = await self.now.wake(name)
+        entry = await self.now.perform(Wake(name))
 
         async def started() -> bool:
             return self.starts(f"replica:{name}:weur") > before

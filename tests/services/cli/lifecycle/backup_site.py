@@ -22,12 +22,17 @@ from raylite.client import lifecycle
 from raylite.client.process import process
 from raylite.protocol.errors import StorageFull
 from raylite.router.background import background
+from raylite.runtime.ports.registry import GetRecoveryReport, ReadRecoveryPoints
 
 DAY = 86_400
 
 
-def registry(method, *arguments):
-    return background.run(process.peers.call("registry", method, *arguments))
+def registry(operation):
+    return background.run(process.peers.registry.perform(operation))
+
+
+def upload_catalogue():
+    background.run(process.peers.call("registry", "flush_to_cold_storage"))
 
 
 class Site:
@@ -52,7 +57,7 @@ class Site:
         for number in numbers:
             database.exec(f"CREATE TABLE IF NOT EXISTS t (n); INSERT INTO t VALUES ({number})")
             database.span()
-        registry("flush_to_cold_storage")
+        upload_catalogue()
 
     def take_snapshot(self, name, cold=None, *, is_only=False):
         """With `is_only`, remove the earlier ones, so that a restore needs this one's chunks."""
@@ -103,8 +108,8 @@ class Site:
             recovery.take_over_cold_storage(record, str(data / "cold"))
             with raylite.local(data, placement="shared", settings=overrides):
                 self.settings = lifecycle.settings()
-                registry("read_recovery_points", "")
-                found = registry("recovered").databases
+                registry(ReadRecoveryPoints(""))
+                found = registry(GetRecoveryReport()).databases
                 self.rows = {one.name: read(one.name) for one in found[1:]}
             report = [*map(cluster.RecoveredDatabase.from_rebuilt_database, found)]
             return cluster.RecoveredSystem("", str(data), report, [])

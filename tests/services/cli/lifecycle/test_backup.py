@@ -5,6 +5,7 @@ import json
 import pytest
 from tests.support.cold_reading import cold_rows
 from tests.support.local_cli import cli, refusal
+from tests.support.registry import request_name
 from tests.support.s3_server import Server
 
 import raylite
@@ -77,7 +78,7 @@ def test_stale_full_text_index_gets_a_warning_and_the_backup_is_recorded(tmp_pat
         methods = []
 
         def call(actor, method, *arguments, **options):
-            methods.append(method)
+            methods.append(request_name(method, arguments))
             return process.peers.call(actor, method, *arguments, **options)
 
         monkeypatch.setattr(ray_calls, "call", call)

@@ -22,6 +22,7 @@ from raylite.actors.startup.cold_location import claim_cold_storage
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.cli.lifecycle import cluster
 from raylite.protocol.errors import Corrupt, NotAllowed
+from raylite.runtime.ports.registry import HibernateIfIdle, LookUp, RecoverDatabase
 
 slow = pytest.mark.slow
 
@@ -134,7 +135,7 @@ def test_damaged_database_is_reported_and_can_be_repaired(site, loss):
     assert site.rows == {"blog": [1], "shop": Corrupt}
     shutil.copytree(site.data / "cold" / archive, site.folder / "restored/cold" / archive, dirs_exist_ok=True)
     with raylite.local(site.folder / "restored"):
-        registry("recover", "shop")
+        registry(RecoverDatabase("shop"))
         assert read("shop") == [1, 2]
 
 
@@ -183,10 +184,10 @@ def test_backup_wakes_only_a_database_whose_archive_falls_short(site):
     with site.running():
         for name in ("shop", "blog"):
             site.write(name, 1, 2)
-            assert registry("hibernate_if_idle", site.ids[name])
+            assert registry(HibernateIfIdle(site.ids[name]))
         max(site.data.glob(f"cold/databases/{site.ids['shop']}/log/*")).unlink()
         site.back_up()
-        assert [one for one in ("shop", "blog") if registry("lookup", one).is_hibernating] == ["blog"]
+        assert [one for one in ("shop", "blog") if registry(LookUp(one)).is_hibernating] == ["blog"]
     assert site.extract("shop") == site.extract("blog") == [1, 2]
 
 

@@ -5,7 +5,7 @@ import time
 from unittest.mock import patch
 
 import pytest
-from tests.services.cli.lifecycle.backup_site import DAY, Site, read, registry
+from tests.services.cli.lifecycle.backup_site import DAY, Site, read, upload_catalogue
 from tests.support.local_cli import cli, refusal
 
 import raylite
@@ -90,7 +90,7 @@ def test_recovery_prefers_cold_storage_to_the_nodes_and_takes_no_jurisdiction_fr
     with raylite.local(
         site.data, placement="isolated", settings={"jurisdictions": f"eu=local@{site.folder}/eu"}
     ):
-        registry("flush_to_cold_storage")
+        upload_catalogue()
     other = DirectoryContents(options=StoredOptions(1 << 60, DAY, Config(result_rows=1)))
     head = DataDirectory(site.folder / "head")
     recovery.begin_recovery_from_cold_storage(head, str(site.data / "cold"), [other])

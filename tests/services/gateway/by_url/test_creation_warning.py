@@ -6,10 +6,11 @@ from unittest import mock
 import msgspec
 import pytest
 from tests.support.http_server import call
+from tests.support.registry import intercept
 
 import raylite
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
-from raylite.actors.registry.registry import Registry
+from raylite.runtime.ports.registry import GetLocation
 
 WARNING = "One region holds the quorum."
 
@@ -17,13 +18,12 @@ WARNING = "One region holds the quorum."
 @pytest.mark.parametrize("regions", [("local",), ("local", "weur")], ids=len)
 def test_creator_asks_for_the_warning_only_in_a_cluster_of_several_regions(gateway, monkeypatch, regions):
     base, token, count = gateway[0], gateway[1]["admin"], len(regions)
-    location_status = Registry.location_status
 
-    async def with_warning(self, name):
-        entry, status = await location_status(self, name)
+    async def with_warning(perform, operation):
+        entry, status = await perform(operation)
         return entry, msgspec.structs.replace(status, warning=WARNING)
 
-    monkeypatch.setattr(Registry, "location_status", with_warning)
+    intercept(monkeypatch, GetLocation, with_warning)
     monkeypatch.setattr(FollowerNodeMonitor, "regions", mock.AsyncMock(return_value=regions))
     with warnings.catch_warnings(record=True, action="always") as caught:
         raylite.connect(f"by-name-{count}", create=True)

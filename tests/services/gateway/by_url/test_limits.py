@@ -9,12 +9,13 @@ import pyarrow as pa
 import pytest
 from tests.services.gateway.by_url.size_limit import LARGE, LIMIT, fill, size
 from tests.support.http_server import call, new_token
+from tests.support.registry import intercept
 
 import raylite
 import raylite.dbapi
 from raylite.actors.features.limits import size_limit
-from raylite.actors.registry.registry import Registry
 from raylite.actors.sqlite.trace import QueryTracer
+from raylite.protocol.operations import SetLimits
 
 
 def import_sql(db, folder):
@@ -292,7 +293,7 @@ CREATIONS = {
 def test_database_is_created_with_its_limits_or_not_at_all(
     direct, url, tokens, monkeypatch, creation, by_url
 ):
-    monkeypatch.delattr(Registry, "set_limits")  # a second step could be skipped by a crash
+    intercept(monkeypatch, SetLimits, None)  # a second step could be skipped by a crash
     where, name = (url, tokens["admin"]) if by_url else (direct.name, None), f"{direct.name}-new"
     for bad in (raylite.DatabaseLimits(1), raylite.DatabaseLimits(protected="yes"), LIMIT):
         with pytest.raises(raylite.ParameterError):

@@ -18,6 +18,7 @@ from raylite.client.process import process
 from raylite.errors import NoReply, StatementError
 from raylite.router.background import background
 from raylite.router.transport.routing_table import RoutingTableWatcher
+from raylite.runtime.ports.registry import HibernateIfIdle
 from raylite.sqlalchemy import get_bookmark
 
 INSERT, COUNT = "INSERT INTO t (v) VALUES (1)", sqlalchemy.text("SELECT count(*) FROM t")
@@ -223,9 +224,7 @@ def test_connection_notices_at_once_that_a_hibernating_database_was_deleted(dire
     deadline = time.monotonic() + 30
     while not direct.info().asleep:
         assert time.monotonic() < deadline
-        background.run(
-            process.peers.call("registry", "hibernate_if_idle", direct._inner._executor.database_id)
-        )
+        background.run(process.peers.registry.perform(HibernateIfIdle(direct._inner._executor.database_id)))
     raylite.connect(url, token=tokens["admin"])
     raylite.delete_database(direct.name)
     created = raylite.connect(url, token=tokens["admin"], create=True)

@@ -10,6 +10,7 @@ from raylite.client import lifecycle
 from raylite.client.process import process
 from raylite.integrations.ray_data import fan_out
 from raylite.protocol import limits
+from raylite.protocol.operations import DeleteDatabase
 from raylite.router.background import background
 from raylite.router.query.router import Router
 
@@ -155,7 +156,7 @@ def test_deleted_database_is_left_out(monkeypatch):
     async def open_and_delete(match, token):
         database = await open_match(match, token)
         if match.name == "tenant-gone":
-            await process.peers.registry_proxy(60).delete(match.name)
+            await process.peers.registry.perform(DeleteDatabase(database=match.name))
         return database
 
     monkeypatch.setattr(fan_out, "open_match", open_and_delete)

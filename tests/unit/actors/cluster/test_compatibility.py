@@ -143,6 +143,13 @@ def test_node_check_and_guard_load_in_a_release_with_other_modules(tmp_path, mod
     assert printed.decode() == f"{(named, None)}\n"
 
 
+@pytest.mark.parametrize("method", ["wake", "administer", "perform"])
+def test_registry_tells_a_program_of_an_earlier_release_to_restart(method):
+    actor = compatibility.make_version_checking_actor_class(Registry)(object, compatibility.refuse_caller)
+    with pytest.raises(UnsupportedVersion, match="Restart the program"):
+        asyncio.run(getattr(actor, method)("shop", protocol=PROTOCOL - 1))
+
+
 def test_work_runs_only_on_a_node_of_the_same_version():
     task, work = compatibility.make_version_checked_task(), pickle.dumps(partial(abs, -1))
     assert task(compatibility.RAYLITE_VERSION_STRING, work) == (compatibility.RAYLITE_VERSION_STRING, 1)

@@ -274,13 +274,13 @@ def test_only_uploaded_primaries_that_nobody_uses_are_released(in_host, monkeypa
 def test_lookups_of_many_guests_share_calls_to_the_registry():
     calls = []
 
-    async def call(actor, _method, actors, *, seconds):
+    async def call(actor, _method, operation, *, seconds):
         if actor == "standby":
             raise Unreachable(actor, "there is none")
-        calls.append(actors)
+        calls.append(operation)
         if len(calls) > 1:
             raise Unreachable("the registry", f"no response within {seconds} s")
-        return ["host:enam:0"] * len(actors)
+        return ["host:enam:0"] * len(operation.actors)
 
     async def case():
         peers, names = PeerActorClient(call), [f"primary:{number}" for number in range(500)]

@@ -6,7 +6,6 @@ import asyncio
 import secrets
 import time
 from collections.abc import Awaitable, Callable
-from types import SimpleNamespace
 
 import pytest
 from tests.support.catalogue_database import CatalogueDatabase
@@ -25,6 +24,7 @@ from raylite.protocol.errors import (
     Unreachable,
     UnsupportedVersion,
 )
+from raylite.protocol.operations import RevokeToken
 from raylite.protocol.tokens import (
     Scope,
     Token,
@@ -35,6 +35,7 @@ from raylite.protocol.tokens import (
     secret_digest,
 )
 from raylite.runtime.platform.work_queue import WorkQueue
+from raylite.runtime.ports.registry import ListStoredTokens, StoreToken
 
 SHOP = "5" * 32
 DELETED_SHOP = "4" * 32  # its id before it was deleted and brought back
@@ -54,17 +55,15 @@ class System:
 
     def __init__(self, *tokens: Token) -> None:
         self.tokens, self.away, self.fetched = list(tokens), False, 0
-        registry = SimpleNamespace(token_changes=self._changes, tokens=self._page)
-        self.authorizer = TokenAuthorizer(lambda: registry, self)
+        self.authorizer = TokenAuthorizer(self, self)
 
-    async def _changes(self, cursor):
+    async def perform(self, operation):
+        if isinstance(operation, ListStoredTokens):
+            return [] if operation.after else [(one, "") for one in self.tokens]
         self.fetched += 1
         if self.away:
             raise Unreachable("registry", "it is away")
         return TokenChanges((0, 0), None)
-
-    async def _page(self, database_id, after, limit):
-        return [] if after else [(one, "") for one in self.tokens]
 
     async def look_up_database_id(self, name: str) -> str:
         if name not in ("shop", SHOP, DELETED_SHOP):
@@ -224,15 +223,15 @@ def book(catalogue):
 
 
 async def stored(book):
-    return [one for one, _ in await book.list_page("", "", 100)]
+    return [one for one, _ in await book.list_page(ListStoredTokens("", "", 100))]
 
 
 def test_earlier_reader_takes_no_token_of_a_pattern_for_one_of_all_databases(catalogue, book) -> None:
     async def case() -> None:
-        creator = await book.add(made("service", Scope.ADMIN, "tenant-*")[0])
-        await book.add(made("app", Scope.READ, SHOP)[0], creator.token_id)
+        creator = await book.add(StoreToken(made("service", Scope.ADMIN, "tenant-*")[0]))
+        await book.add(StoreToken(made("app", Scope.READ, SHOP)[0], creator.token_id))
         with pytest.raises(Unauthorized):
-            await book.add(made("everything", Scope.READ)[0], creator.token_id)
+            await book.add(StoreToken(made("everything", Scope.READ)[0], creator.token_id))
         rows = await catalogue.run_statement("SELECT database_id, creator_pattern FROM tokens ORDER BY name")
         assert rows == [("tenant-*", ""), (SHOP, "tenant-*")]  # only "" means all databases
         with pytest.raises(UnsupportedVersion):  # raylite 0.5 would ignore `creator_pattern`
@@ -245,14 +244,14 @@ def test_tokens_are_stored_listed_and_revoked(book: TokenStore) -> None:
     async def case() -> None:
         first, second = made("b", Scope.ADMIN, SHOP, expires_us=7)[0], made("a")[0]
         for one in (first, second):
-            await book.add(one)
+            await book.add(StoreToken(one))
         assert await stored(book) == [second, first]
         with pytest.raises(NotAllowed, match="second token named 'a'"):
-            await book.add(made("a")[0])
-        await book.revoke("a")
+            await book.add(StoreToken(made("a")[0]))
+        await book.revoke(RevokeToken("a"))
         assert await stored(book) == [first]
         with pytest.raises(NotAllowed, match="revoking the unknown token"):
-            await book.revoke("a")
+            await book.revoke(RevokeToken("a"))
 
     run(case)
 
@@ -261,9 +260,9 @@ def test_there_are_so_many_tokens_at_most(book: TokenStore, monkeypatch: pytest.
     monkeypatch.setattr(limits, "TOKENS", 1)
 
     async def case() -> None:
-        await book.add(made("a")[0])
+        await book.add(StoreToken(made("a")[0]))
         with pytest.raises(NotAllowed, match="more than 1"):
-            await book.add(made("b")[0])
+            await book.add(StoreToken(made("b")[0]))
 
     run(case)
 
@@ -287,17 +286,16 @@ class Gateway:
 
     def __init__(self, book):
         self.book, self.fetched = book, 0
-        self.authorizer = TokenAuthorizer(lambda: self, None)
+        self.authorizer = TokenAuthorizer(self, None)
 
-    async def token_changes(self, cursor):
-        changes = await self.book.changes(cursor)
+    async def perform(self, operation):
+        if isinstance(operation, ListStoredTokens):
+            page = await self.book.list_page(operation)
+            self.fetched += len(page)
+            return page
+        changes = await self.book.changes(operation)
         self.fetched += len(changes.changed or ())
         return changes
-
-    async def tokens(self, *arguments):
-        page = await self.book.list_page(*arguments)
-        self.fetched += len(page)
-        return page
 
     async def accepts(self, text):
         await self.authorizer.refresh()
@@ -313,9 +311,9 @@ def test_gateway_fetches_only_the_changes_of_50000_tokens(catalogue, book):
         assert all(await asyncio.gather(*map(gateway.authorizer.who, texts)))
         assert gateway.fetched == 50_000
         token, text = made("tenant-2")
-        await book.revoke("tenant-1")
-        await book.add(token, replaces=True)
-        await book.add(made("one-more")[0])
+        await book.revoke(RevokeToken("tenant-1"))
+        await book.add(StoreToken(token, replaces=True))
+        await book.add(StoreToken(made("one-more")[0]))
         assert [await gateway.accepts(one) for one in (*texts[:3], text)] == [False, False, True, True]
         assert gateway.fetched == 50_004
 
@@ -325,9 +323,9 @@ def test_gateway_fetches_only_the_changes_of_50000_tokens(catalogue, book):
 def test_gateway_that_missed_trimmed_changes_reads_all_tokens_again(catalogue, book):
     async def case():
         gateway, (token, text) = Gateway(book), made("leaver")
-        await book.add(token)
+        await book.add(StoreToken(token))
         assert await gateway.accepts(text)
-        await book.revoke("leaver")
+        await book.revoke(RevokeToken("leaver"))
         await catalogue.run_statement(FILL, 2500, secret_digest(SECRET))
         assert await catalogue.run_statement("SELECT count(*) FROM token_changes") == [(2000,)]
         assert not await gateway.accepts(text)
@@ -339,12 +337,12 @@ def test_gateway_that_missed_trimmed_changes_reads_all_tokens_again(catalogue, b
 def test_gateway_notices_a_catalogue_with_another_history(book, tmp_path):
     async def case():
         gateway, (lost, lost_text), (new, new_text) = Gateway(book), made("lost"), made("new")
-        await book.add(lost)
+        await book.add(StoreToken(lost))
         assert await gateway.accepts(lost_text)
         recovered = CatalogueDatabase(tmp_path / "recovered")
         await recovered.catalogue.migrate()
         gateway.book = TokenStore(recovered.catalogue)
-        await gateway.book.add(new)
+        await gateway.book.add(StoreToken(new))
         assert [await gateway.accepts(one) for one in (lost_text, new_text)] == [False, True]
         recovered.engine.close()
 
@@ -356,15 +354,15 @@ def test_creator_that_is_revoked_during_the_request_creates_nothing(book, monkey
 
     async def get_then_revoke(token_id):
         found = await get_creator(token_id)
-        await book.revoke("owner")
+        await book.revoke(RevokeToken("owner"))
         return found
 
     async def case():
-        await book.add(creator)
+        await book.add(StoreToken(creator))
         monkeypatch.setattr(book, "_get_creator", get_then_revoke)
         for _ in range(2):
             with pytest.raises(Unauthorized, match="revoked"):
-                await book.add(made("heir")[0], creator.token_id)
+                await book.add(StoreToken(made("heir")[0], creator.token_id))
         assert await stored(book) == []
 
     run(case)
@@ -375,8 +373,8 @@ def test_tokens_end_with_their_databases_tombstone(catalogue, book):
         former = "INSERT INTO former (id, name, region, replication, became) VALUES (?, 'shop', '', '', ?)"
         for database_id, became in ((DELETED_SHOP, SHOP), (SHOP, "")):
             await catalogue.run_statement(former, database_id, became)
-            await book.add(made(database_id, database_id=database_id)[0])
-        await book.add(kept := made("kept")[0])
+            await book.add(StoreToken(made(database_id, database_id=database_id)[0]))
+        await book.add(StoreToken(kept := made("kept")[0]))
         await catalogue.remove_tombstone(DELETED_SHOP)
         assert len(await stored(book)) == 3
         await catalogue.remove_tombstone(SHOP)

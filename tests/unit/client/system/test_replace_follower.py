@@ -10,6 +10,7 @@ import pytest
 from raylite.client.system import followers
 from raylite.protocol.errors import InvalidName, Unreachable
 from raylite.protocol.status import FollowerRepairProgress
+from raylite.runtime.ports.registry import ExpandFollowers, RepairFollowers
 
 FINISHED = FollowerRepairProgress(2, 2, {"_registry": "follower:5", "shop": "follower:5"})
 
@@ -18,7 +19,7 @@ FINISHED = FollowerRepairProgress(2, 2, {"_registry": "follower:5", "shop": "fol
 def registry(monkeypatch):
     registry, runtime = mock.AsyncMock(), mock.Mock()
     runtime.settings.config.query_seconds = 30.0
-    runtime.actor_client.registry_proxy.return_value = registry
+    runtime.actor_client.registry = registry
     monkeypatch.setattr(followers, "joined_runtime", mock.AsyncMock(return_value=runtime))
     monkeypatch.setattr(followers, "process", mock.Mock(peers=runtime.actor_client))
     return registry
@@ -27,30 +28,30 @@ def registry(monkeypatch):
 @pytest.mark.slow
 def test_request_is_repeated_until_it_ends_even_if_the_registry_restarts(registry):
     away, steps = Unreachable("registry", "it restarts"), []
-    registry.repair_followers.side_effect = [FollowerRepairProgress(1, 2), away, FINISHED]
+    registry.perform.side_effect = [FollowerRepairProgress(1, 2), away, FINISHED]
     found = followers.replace_follower("follower:0", "follower:5", lambda *step: steps.append(step))
     assert (found, steps) == (FINISHED.new_followers, [(1, 2), (2, 2)])
-    (arguments,) = {call.args for call in registry.repair_followers.call_args_list}
-    assert arguments[1:] == ("follower:0", "follower:5")
+    (request,) = {call.args[0] for call in registry.perform.call_args_list}
+    assert (request.follower, request.other) == ("follower:0", "follower:5")
 
 
 def test_failure_of_a_database_is_raised(registry):
-    registry.repair_followers.return_value = FollowerRepairProgress(0, 0, {}, Unreachable("shop", "no spare"))
+    registry.perform.return_value = FollowerRepairProgress(0, 0, {}, Unreachable("shop", "no spare"))
     with pytest.raises(Unreachable, match="no spare"):
         followers.replace_follower("follower:0")
 
 
 def test_request_that_does_not_advance_times_out(registry, monkeypatch):
     monkeypatch.setattr(followers, "boottime", count(step=100).__next__)
-    registry.repair_followers.return_value = FollowerRepairProgress(1, 2)
+    registry.perform.return_value = FollowerRepairProgress(1, 2)
     with pytest.raises(Unreachable, match="may still complete"):
         followers.replace_follower("follower:0")
 
 
 def test_rebalance_takes_nodes_first(registry):
-    registry.repair_followers.return_value = FINISHED
+    registry.perform.return_value = FINISHED
     assert followers.rebalance_followers_over_nodes() == FINISHED.new_followers
-    assert [call[0] for call in registry.mock_calls] == ["expand_followers_to_more_nodes", "repair_followers"]
+    assert [type(call.args[0]) for call in registry.mock_calls] == [ExpandFollowers, RepairFollowers]
 
 
 def test_malformed_name_is_refused_without_a_request(registry):

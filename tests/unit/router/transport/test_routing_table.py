@@ -56,7 +56,7 @@ def test_queries_that_wait_for_a_late_registry_share_one_report():
         world.catalogue["shop"], world.registry_seconds = database("shop"), 5.0
         watcher = world.runtime.routing_table_watcher
         await asyncio.gather(*(watcher.report_unresponsive_primary("shop") for _ in range(50)))
-        assert (world.calls["wake"], world.calls["report_primary_missing"]) == (1, 1)
+        assert (world.calls["wake"], world.calls["report_missing_primary"]) == (1, 1)
 
     in_world(case)
 
@@ -66,7 +66,7 @@ def test_requests_to_a_gateway_share_the_lookup_of_a_late_registry():
         await world.add(database("shop"))
         gateway, world.registry_seconds = GatewayDatabaseManager(world.runtime, "weur"), 5.0
         assert {*await asyncio.gather(*map(gateway.look_up_database_id, ["shop"] * 50))} == {"id-shop"}
-        assert world.calls["lookup"] == 1
+        assert world.calls["look_up"] == 1
 
         early = asyncio.create_task(gateway.look_up_database_id("new"))
         await asyncio.sleep(1)
@@ -75,7 +75,7 @@ def test_requests_to_a_gateway_share_the_lookup_of_a_late_registry():
             await early
         await world.add(database("new"))
         assert {*await late} == {"id-new"}, "the response to an earlier request may be out of date"
-        assert world.calls["lookup"] == 3
+        assert world.calls["look_up"] == 3
 
     in_world(case)
 
@@ -142,7 +142,7 @@ def test_stale_table_does_not_overwrite_a_route_from_the_registry() -> None:
                 await world.runtime.routing_table_watcher.get_route("shop")
             ).primary.host_actor == OTHER_HOST
             await asyncio.sleep(0.05)
-        assert (world.calls["wake"], world.calls["lookup"]) == (1, 1)
+        assert (world.calls["wake"], world.calls["look_up"]) == (1, 1)
         del world.catalogue["shop"]
         await world.publish(gone=("shop",))
         await asyncio.sleep(0.5)
@@ -185,7 +185,7 @@ def test_failed_host_causes_few_registry_calls_and_queries_resume_promptly() -> 
         world.down.add(HOST)
         queries = asyncio.gather(*map(world.query, names))
         await asyncio.sleep(9)
-        assert world.calls["wake"] + world.calls["report_primary_missing"] <= 35
+        assert world.calls["wake"] + world.calls["report_missing_primary"] <= 35
         world.down.clear()
         await asyncio.wait_for(queries, 0.55)
 
@@ -217,11 +217,11 @@ def test_session_reads_request_an_on_demand_replica_once() -> None:
         await world.query("shop")
         await world.query("shop", "SELECT 1", primary=True)
         await asyncio.sleep(0.1)
-        assert not world.calls["start_replica_in_region"]
+        assert not world.calls["start_replica"]
         for _ in range(5):
             await world.query("shop", "SELECT 1")
             await asyncio.sleep(0.1)
-        assert world.calls["start_replica_in_region"] == 1
+        assert world.calls["start_replica"] == 1
 
     in_world(case)
 

@@ -36,7 +36,7 @@ class Cluster:
         await asyncio.sleep(min(delay, seconds))
         if delay > seconds:
             raise Unreachable(actor, "no response")
-        return {"locate_hosts_of_actors": [HOST], "locate_host_of_actor": HOST}.get(method, actor)
+        return [HOST] if method == "perform" else actor
 
     async def dial(self):
         return await self.peers.endpoint(await self.peers.locate_actor_process(PRIMARY, refresh=False))

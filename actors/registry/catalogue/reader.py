@@ -1,0 +1,40 @@
+"""Handles the operations that only read databases' entries."""
+
+from __future__ import annotations
+
+from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.dispatch import Needs, handles
+from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
+from raylite.runtime.ports.registry import GetLimits, ListEntries, ListEntriesById, LocateHosts
+
+
+class CatalogueReader:
+    """Lists databases from the catalogue, and describes the awake ones from memory."""
+
+    def __init__(self, databases: DatabaseEntryStore) -> None:
+        self._catalogue = databases.catalogue
+        self._awake = databases.awake_databases
+
+    @handles(ListEntries, Needs.QUORUM)
+    async def list_page(self, operation: ListEntries) -> PageOfDatabaseEntries:
+        pattern, awake = operation.pattern, operation.awake
+        entries = await self._catalogue.list_page(
+            operation.after, max(0, operation.limit), pattern=pattern, offset=operation.offset, awake=awake
+        )
+        return PageOfDatabaseEntries(
+            tuple(entries), await self._catalogue.count_databases(pattern, awake=awake)
+        )
+
+    @handles(ListEntriesById, Needs.QUORUM)
+    async def list_page_by_id(self, operation: ListEntriesById) -> list[DatabaseEntry]:
+        return await self._catalogue.list_page_by_id(operation.after, operation.limit)
+
+    @handles(LocateHosts, Needs.OPEN_CATALOGUE)
+    async def locate_hosts(self, operation: LocateHosts) -> list[str]:
+        return [self._awake.host_actor_running(actor) for actor in operation.actors]
+
+    @handles(GetLimits, Needs.OPEN_CATALOGUE)
+    async def get_limits(self, operation: GetLimits) -> VersionedLimits:
+        entry = self._awake.find_by_id(operation.database_id)
+        return entry.limits if entry else NO_LIMITS

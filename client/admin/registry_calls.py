@@ -1,0 +1,75 @@
+"""Sends operations to the registry, with the retries that their effect permits."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+from raylite.client.runtime import Runtime
+from raylite.protocol import limits
+from raylite.protocol import operations as ops
+from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.errors import (
+    DatabaseNotFound,
+    NoQuorum,
+    OutcomeUnknown,
+    Unavailable,
+    Unreachable,
+)
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.retry import retry
+from raylite.runtime.ports.registry import LookUp
+from raylite.runtime.ports.rpc import outcome_unknown_if_unreachable
+
+ResultT = TypeVar("ResultT")
+
+
+async def ask_registry(runtime: Runtime, operation: ops.Operation[ResultT]) -> ResultT:
+    """Send a repeatable operation. Retry for a limited time while the registry is away or has no quorum."""
+    assert operation.effect is not ops.Effect.ACTS_ONCE, "a retry would perform it twice"
+    until = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
+    registry = runtime.actor_client.registry
+    return await retry(lambda: registry.perform(operation, max(0.1, until - boottime())), patience(runtime))
+
+
+def patience(runtime: Runtime) -> dict[type[Exception], float]:
+    """Return the errors of a registry that is away, and the seconds for which a read is repeated after them."""
+    seconds = limits.ACTOR_START_TIMEOUT_SECONDS
+    return {NoQuorum: min(runtime.settings.config.query_seconds, seconds), Unreachable: seconds}
+
+
+async def change_catalogue(runtime: Runtime, operation: ops.Operation[ResultT], subject: str) -> ResultT:
+    """Send a user's change, and repeat it after a lost response if that is safe.
+
+    Raises:
+        OutcomeUnknown: `subject` may or may not have changed.
+    """
+    doubt: OutcomeUnknown | None = None
+
+    async def attempt() -> ResultT:
+        nonlocal doubt
+        try:
+            with outcome_unknown_if_unreachable(subject):
+                return await runtime.actor_client.registry.perform(operation)
+        except OutcomeUnknown as error:
+            doubt = error
+            raise
+        except Unavailable as error:
+            if doubt is None:
+                raise
+            raise doubt from error  # an earlier attempt may have made the change
+
+    is_repeatable = operation.effect is ops.Effect.SETS
+    return await retry(attempt, {OutcomeUnknown: operation.seconds / 2 if is_repeatable else 0.0})
+
+
+def check_id(operation: ops.AdminOperation[Any], entry: DatabaseEntry) -> None:
+    """Raise `DatabaseNotFound` if the operation was meant for an earlier database of the name."""
+    if operation.database_id not in ("", entry.database_id):
+        raise DatabaseNotFound(operation.database)
+
+
+async def look_up(runtime: Runtime, operation: ops.AdminOperation[Any]) -> DatabaseEntry:
+    """Return the entry of an operation's database."""
+    entry = await ask_registry(runtime, LookUp(operation.database))
+    check_id(operation, entry)
+    return entry
