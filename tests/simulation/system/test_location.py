@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import asdict
 from tests.simulation.system.drains import hibernate, members
 from tests.simulation.system.helpers import core_of, insert, rows, until, used
+from tests.simulation.system.placement import registry_status
 from tests.simulation.system.residency import check_stays_in, created, regions_with_marker, retried
 from tests.simulation.system.system import REGIONS
 
@@ -420,11 +421,13 @@ def test_followers_return_to_a_region_after_its_outage_and_then_stay(monkeypatch
             system.power_on("node-2")
             await asyncio.sleep(10)
             await registry.perform(GetOverview())
-            assert "the loss of 0 regions, but the nodes allow 1" in str((await registry.status()).problems)
+            assert "the loss of 0 regions, but the nodes allow 1" in str(
+                (await registry_status(driver)).problems
+            )
         await under_load(busy, until_layouts(system, driver, names, [2, 2, 1]))
         await asyncio.sleep(10)
         assert (await registry.perform(GetOverview())).hibernating_database_count == 2
-        assert not (await registry.status()).problems
+        assert not (await registry_status(driver)).problems
         assert not (await busy.info()).warning
 
         calls = []
