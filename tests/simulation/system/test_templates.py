@@ -257,7 +257,8 @@ def test_removed_template_leaves_only_the_rows_of_its_forks(operation):
         template, _ = await create_template(driver)
         fork = await fork_twice(driver, template, "tenant")
         await add_secret(template)
-        report = await driver.peers.call("registry", operation, "template", seconds=60)
+        kind = EraseDatabase if operation == "erase" else DeleteDatabase
+        report = await driver.peers.registry.perform(kind(database="template"))
         if operation == "erase":
             assert (report.is_complete, report.forks) == (True, ("tenant",))
             check_gone(system.bucket)
