@@ -24,8 +24,8 @@ _FORMER_REGISTRY_METHODS: Final = (
     "add_api_token", "administer", "create_fork", "drain_status", "expand_followers_to_more_nodes",
     "get_or_create_database", "keep_gateways", "kept_gateways", "list_database_page", "list_database_page_by_id",
     "locate_host_of_actor", "locate_hosts_of_actors", "location_status", "lookup", "overview", "read_usage", "recover",
-    "repair_followers", "report_primary_missing", "start_node_drain", "start_replica_in_region", "token_changes",
-    "tokens", "undo_node_drain", "wake",
+    "repair_followers", "report_primary_missing", "start_node_drain", "start_replica_in_region", "storage_endpoints",
+    "token_changes", "tokens", "undo_node_drain", "wake",
 )  # fmt: skip
 """What programs of releases up to 0.6.0 call. Without these names they would get an `AttributeError`, not a refusal."""
 
