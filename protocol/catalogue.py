@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from raylite.protocol.database_limits import NO_LIMITS, DatabaseLimits, VersionedLimits
+from raylite.protocol.hosting import is_host
 from raylite.protocol.json_encoding import make_json_encodable
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
@@ -52,11 +53,15 @@ class Fork(msgspec.Struct, frozen=True):
 
 
 class ActorPlacement(msgspec.Struct, frozen=True):
-    """Where a primary or replica runs. `host_actor` names its host actor, or is "" if it has its own Ray actor."""
+    """A primary or replica, and the name of the process that runs it."""
 
     actor: str
     region: str
-    host_actor: str = ""
+    process: str
+
+    @property
+    def is_hosted(self) -> bool:
+        return is_host(self.process)
 
 
 class RouteEntry(msgspec.Struct, frozen=True):
@@ -87,7 +92,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         is_hibernating: Whether the database has no actors until it is next used. It follows from `state`.
         last_cold_storage_recovery: The last recovery from cold storage.
         placement_mode: The `PlacementMode` that was set for this database.
-        hosts_by_actor: The host of each primary or replica that runs in a shared host, by actor name.
+        hosts_by_actor: The hosts that have been assigned to the primary and replicas. See `process_of`.
         on_demand_regions: The regions in `replica_regions` whose replica has not started yet.
         durability: "multi-region", or "region" if the followers run in the primary's region.
         allowed_regions: The only regions that may store the database, sorted, or () for any.
@@ -114,30 +119,34 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
     limits: VersionedLimits = NO_LIMITS
 
     @property
-    def primary_host_actor(self) -> str:
-        """The name of the host actor that runs the primary, or "" if it has its own Ray actor or is not running."""
-        return self.hosts_by_actor.get(primary_actor_name(self.name), "")
+    def is_hosted(self) -> bool:
+        """Whether the database is active, and shares hosts with others. That applies to all its actors, or to none."""
+        return bool(self.hosts_by_actor)
 
     @property
     def may_lack_running_primary(self) -> bool:
         """Whether the database hibernates or is hosted. Only its host knows whether a hosted primary sleeps."""
-        return self.is_hibernating or bool(self.primary_host_actor)
+        return self.is_hibernating or self.is_hosted
+
+    def process_of(self, actor: str) -> str:
+        """Return the name of the process that runs the primary or a replica.
+
+        Only this method knows that a dedicated process is named like its guest.
+        """
+        return self.hosts_by_actor.get(actor, actor)
 
     @property
     def primary_process(self) -> str:
-        """The name of the Ray actor that runs the primary: its host's, or its own."""
-        return self.primary_host_actor or primary_actor_name(self.name)
+        """The name of the process that runs the primary."""
+        return self.process_of(primary_actor_name(self.name))
 
     @property
-    def host_actor_by_primary_or_replica(self) -> dict[str, str]:
-        """A map from the name of each primary or replica that should be running to the name of its host actor.
-
-        The primary comes first. The value is "" for a primary or replica that has its own Ray actor.
-        """
+    def processes_by_actor(self) -> dict[str, str]:
+        """The process of each primary or replica that should be running. The primary comes first."""
         if self.state is not DatabaseState.ACTIVE:
             return {}
         route = self.route
-        return {one.actor: one.host_actor for one in (route.primary, *route.replicas)}
+        return {one.actor: one.process for one in (route.primary, *route.replicas)}
 
     def with_state(self, state: DatabaseState) -> DatabaseEntry:
         """Return a copy of this catalogue entry in `state`, with no primary or replica assigned to a host actor.
@@ -173,7 +182,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         """
 
         def placed(actor: str, region: str) -> ActorPlacement:
-            return ActorPlacement(actor, region, self.hosts_by_actor.get(actor, ""))
+            return ActorPlacement(actor, region, self.process_of(actor))
 
         started = (region for region in self.replica_regions if region not in self.on_demand_regions)
         replicas = tuple(placed(replica_actor_name(self.name, region), region) for region in started)
@@ -283,7 +292,7 @@ def describe_database(
         fork=entry.fork_origin,
         asleep=entry.is_hibernating,
         placement=entry.placement_mode,
-        host="" if entry.is_hibernating else entry.primary_host_actor,
+        host=entry.primary_process if entry.is_hosted and not entry.is_hibernating else "",
         on_demand=entry.on_demand_regions,
         durability=entry.durability,
         allowed_regions=entry.allowed_regions,

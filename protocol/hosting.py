@@ -1,7 +1,6 @@
-"""What the registry and the hosts tell each other (docs/internals/hosts.md).
+"""What the registry and the processes that run databases tell each other (docs/internals/hosts.md).
 
-A *host* is an actor that runs many primaries and replicas, its *guests*. A guest has the name that it would have as a
-dedicated actor.
+Every primary and replica is a *guest* of one process. A *host* has many guests, and a *dedicated* process has one.
 """
 
 from __future__ import annotations
@@ -176,6 +175,11 @@ def primary_or_replica_name(config: PrimaryOrReplicaConfig) -> str:
     if isinstance(config, PrimaryConfig):
         return primary_actor_name(config.database)
     return replica_actor_name(config.database, config.region)
+
+
+def is_host(process: str) -> bool:
+    """Return whether the named process is a host, which databases share."""
+    return process.startswith(HOST_ACTOR_NAME_PREFIX)
 
 
 def is_primary_or_replica(actor: str) -> bool:

@@ -25,7 +25,7 @@ from raylite.protocol.system import REGISTRY_ACTOR_NAME, REGISTRY_DATABASE_NAME,
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.listing import list_every_database
 from raylite.runtime.ports.registry import LookUp, ReadRecoveryPoints, RegistryClient, Wake
-from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy, route_calls_through_host
+from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy, route_calls_through_process
 from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 
 ItemT = TypeVar("ItemT")
@@ -113,7 +113,7 @@ async def wake_and_read_positions(call: ActorMethodCaller, databases: Positions)
             entry.database_id != database_id
         ):  # it was renamed or deleted in between, which the retry finds out
             raise DatabaseNotFound(entry.name)
-        located = route_calls_through_host(call, entry.primary_host_actor)
+        located = route_calls_through_process(call, entry.primary_process)
         primary = make_actor_proxy(Primary, located, primary_actor_name(entry.name), _UPLOAD_SECONDS)
         await primary.wait_until_started()  # a host would answer for an unopened primary, and repair nothing
         return await primary.upload_commit_position(database_id)

@@ -59,7 +59,7 @@ from raylite.runtime.ports.rpc import (
     ActorMethodCaller,
     is_actor_not_running_error,
     make_actor_proxy,
-    route_calls_through_host,
+    route_calls_through_process,
 )
 
 ActorT = TypeVar("ActorT")
@@ -78,14 +78,12 @@ class RayCluster:
         kind: Callable[..., ActorT],
         name: str,
         *,
-        host: str = "",
+        process: str | None = None,
         seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> ActorT:
-        """Return a proxy whose methods, those of the class `kind`, call the actor `name` with a timeout.
-
-        If `host` is set, `name` is a primary or replica that runs inside that host actor.
-        """
-        return make_actor_proxy(kind, route_calls_through_host(self._call_actor, host), name, seconds)
+        return make_actor_proxy(
+            kind, route_calls_through_process(self._call_actor, process or name), name, seconds
+        )
 
     async def start_host(self, name: str, wish: Wish) -> None:
         from raylite.actors.host.host import Host

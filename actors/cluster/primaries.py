@@ -17,7 +17,7 @@ from raylite.runtime.ports.rpc import (
     ActorMethodCaller,
     is_actor_not_running_error,
     make_actor_proxy,
-    route_calls_through_host,
+    route_calls_through_process,
 )
 
 
@@ -34,12 +34,11 @@ async def for_each_primary(
     """
     by_process: dict[str, list[DatabaseEntry]] = {}
     for entry in entries:
-        primary = entry.route.primary
-        by_process.setdefault(primary.host_actor or primary.actor, []).append(entry)
+        by_process.setdefault(entry.primary_process, []).append(entry)
 
     async def work(queue: Iterator[DatabaseEntry]) -> None:
         for entry in queue:
-            located = partial(_call_via_last_known_host_actor, call, entry.route.primary.host_actor)
+            located = partial(_call_in_last_known_process, call, entry.primary_process)
             await step(make_actor_proxy(Primary, located, primary_actor_name(entry.name), seconds), entry)
 
     workers: list[Awaitable[None]] = []
@@ -49,22 +48,22 @@ async def for_each_primary(
     await asyncio.gather(*workers)
 
 
-async def _call_via_last_known_host_actor(
+async def _call_in_last_known_process(
     call: ActorMethodCaller,
-    host: str,
+    process: str,
     actor: str,
     method: str,
     /,
     *arguments: object,
     seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
 ) -> Any:
-    """Call a method of the primary `actor` inside `host`, the host actor in which it was last known to run.
+    """Call a method of the primary `actor` in the process in which it was last known to run.
 
     If the primary no longer runs there, look up its location and call it again.
     """
     try:
-        return await route_calls_through_host(call, host)(actor, method, *arguments, seconds=seconds)
+        return await route_calls_through_process(call, process)(actor, method, *arguments, seconds=seconds)
     except Unreachable as error:
-        if not (host and is_actor_not_running_error(error)):
+        if not is_actor_not_running_error(error):
             raise
     return await call(actor, method, *arguments, seconds=seconds)

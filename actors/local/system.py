@@ -70,7 +70,7 @@ from raylite.runtime.ports.rpc import (
     actor_display_name,
     make_actor_proxy,
     request_display_name,
-    route_calls_through_host,
+    route_calls_through_process,
 )
 from raylite.runtime.stream.codec import decode_wire_message, encode_wire_message
 from raylite.runtime.stream.handshake import derive_auth_key
@@ -366,11 +366,14 @@ class _LocalCluster:
         kind: Callable[..., ActorInterfaceT],
         name: str,
         *,
-        host: str = "",
+        process: str | None = None,
         seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> ActorInterfaceT:
         return make_actor_proxy(
-            kind, route_calls_through_host(self._system.call_top_level_actor, host), name, seconds
+            kind,
+            route_calls_through_process(self._system.call_top_level_actor, process or name),
+            name,
+            seconds,
         )
 
     async def start_host(self, name: str, wish: Wish) -> None:

@@ -188,7 +188,7 @@ class ClusterOverviewBuilder:
             REGISTRY_ACTOR_NAME,
             *(site.follower for site in self._node_monitor.follower_locations if site.follower in named),
             *hosts,
-            *(actor for entry in dedicated for actor in entry.host_actor_by_primary_or_replica),
+            *(actor for entry in dedicated for actor in entry.processes_by_actor.values()),
         )
         return SystemOverview(
             actors,

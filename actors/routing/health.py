@@ -90,13 +90,13 @@ class HealthMonitor:
             route, before.primary_commit_history if before else CommitTimeSamples()
         )
         for copy in replicas_and_primary(route):
-            if not copy.host_actor:
+            if not copy.is_hosted:
                 self._dedicated_databases[route.name] = database
                 continue
-            if copy.host_actor not in self._watched_hosts:
-                self._watched_hosts[copy.host_actor] = _WatchedHostActor()
-                self._new_hosts.put_nowait(copy.host_actor)
-            host_actor = self._watched_hosts[copy.host_actor]
+            if copy.process not in self._watched_hosts:
+                self._watched_hosts[copy.process] = _WatchedHostActor()
+                self._new_hosts.put_nowait(copy.process)
+            host_actor = self._watched_hosts[copy.process]
             host_actor.databases_by_actor[copy.actor] = database
             host_actor.actors_due_for_health_check[copy.actor] = None
 
@@ -105,9 +105,9 @@ class HealthMonitor:
         database = self._watched_databases.pop(name, None)
         self._dedicated_databases.pop(name, None)
         for copy in replicas_and_primary(database.route) if database else ():
-            if copy.host_actor:
-                self._watched_hosts[copy.host_actor].databases_by_actor.pop(copy.actor, None)
-                self._watched_hosts[copy.host_actor].actors_due_for_health_check.pop(copy.actor, None)
+            if copy.is_hosted:
+                self._watched_hosts[copy.process].databases_by_actor.pop(copy.actor, None)
+                self._watched_hosts[copy.process].actors_due_for_health_check.pop(copy.actor, None)
             if copy not in keep:
                 self.health_by_actor.pop(copy.actor, None)
 
@@ -195,8 +195,8 @@ class HealthMonitor:
         if bookmark:
             database.primary_commit_history.record_commit(bookmark, now)
             for replica in database.route.replicas:
-                if replica.host_actor:
-                    self._watched_hosts[replica.host_actor].actors_due_for_health_check[replica.actor] = None
+                if replica.is_hosted:
+                    self._watched_hosts[replica.process].actors_due_for_health_check[replica.actor] = None
 
     def _record_actor_health(self, database: _WatchedDatabase, actor: str, health: ActorHealth) -> None:
         if health != self.health_by_actor.get(actor, ActorHealth()):
@@ -232,16 +232,14 @@ class HealthMonitor:
             return
         route = self._dedicated_databases[name].route
         loop = asyncio.get_running_loop()
-        if not route.primary.host_actor:
+        if not route.primary.is_hosted:
             bookmark = await self._fetch_actor_bookmark(route.primary.actor)
             if (database := self._find_database_if_route_current(route, route.primary)) is not None:
                 self._record_primary_bookmark(database, bookmark or "", loop.time())
                 self._record_actor_health(
                     database, route.primary.actor, ActorHealth(bookmark is not None, 0.0)
                 )
-        await asyncio.gather(
-            *(self._poll_replica(route, one) for one in route.replicas if not one.host_actor)
-        )
+        await asyncio.gather(*(self._poll_replica(route, one) for one in route.replicas if not one.is_hosted))
 
     async def _poll_replica(self, route: RouteEntry, replica: ActorPlacement) -> None:
         actor = replica.actor

@@ -30,8 +30,8 @@ async def fullest_host(count: int) -> tuple[str, list[str]]:
     """Return the host with the most primaries among the first tenants, and the names of their databases."""
     names: defaultdict[str, list[str]] = defaultdict(list)
     for entry in (await registry.perform(ListEntries(PATTERN, "", count), TIMEOUT_SECONDS)).entries:
-        if host_actor := entry.route.primary.host_actor:
-            names[host_actor].append(entry.name)
+        if entry.is_hosted:
+            names[entry.primary_process].append(entry.name)
     return max(names.items(), key=lambda pair: len(pair[1]))
 
 

@@ -28,7 +28,7 @@ async def get_status(runtime: Runtime, operation: ops.GetStatus) -> DatabaseInfo
     check_id(operation, entry)
     placements = () if entry.is_hibernating else (entry.route.primary, *entry.route.replicas)
     for one in placements:
-        runtime.actor_client.cache_host_of_actor(one.actor, one.host_actor)
+        runtime.actor_client.cache_process_of(one.actor, one.process)
     actors = await fetch_actor_statuses([one.actor for one in placements], runtime.actor_client.call)
     return describe_database(entry, where, actors)
 

@@ -46,7 +46,7 @@ def plan_guest_moves(
     for host in hosts:
         if host.name not in surplus and host.has_headroom:
             targets.setdefault(groups[host.name], []).append(host)
-    primaries = Counter(nodes.get(entry.primary_host_actor, "") for entry in entries)
+    primaries = Counter(nodes.get(entry.primary_process, "") for entry in entries)
 
     @cache
     def nearest_group(home: str, own: HostGroup, *, must_leave: bool) -> HostGroup:

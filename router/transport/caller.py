@@ -22,7 +22,7 @@ from raylite.router.transport.route_cache import RouteCache
 from raylite.router.transport.routing_table import RoutingTableWatcher
 from raylite.runtime.platform.cancellation import cancel_query_by_number
 from raylite.runtime.ports.peers import PeerActorClient
-from raylite.runtime.ports.rpc import is_actor_not_running_error, route_calls_through_host
+from raylite.runtime.ports.rpc import is_actor_not_running_error, route_calls_through_process
 from raylite.runtime.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 from raylite.runtime.stream.connection import Connection
 from raylite.runtime.stream.handshake import Endpoint
@@ -177,9 +177,9 @@ class ClientTransport:
         The call goes to the primary or replica, or to the host actor that runs it. Raise the same errors
         as `Transport.send_query`.
         """
-        if not (host := self._actor_client.cached_host_of_actor(actor)):
+        if (process := self._actor_client.cached_process_of(actor)) == actor:
             return await backends.load_ray_backend().send_as_ray_call(actor, payload, seconds)
-        call = route_calls_through_host(self._actor_client.call_top_level_actor, host)
+        call = route_calls_through_process(self._actor_client.call_top_level_actor, process)
         try:
             encoded: bytes = await call(actor, "ask", encode_wire_message(payload), seconds=seconds)
         except Unreachable as error:

@@ -9,6 +9,7 @@ from typing import Final
 
 from raylite.protocol import limits
 from raylite.protocol.errors import Error, NoReply, Unreachable
+from raylite.protocol.hosting import is_host
 from raylite.protocol.system import Settings
 from raylite.router.transport.blocking_pool import BlockingConnectionPool, BorrowedConnection
 from raylite.router.transport.channels import HostedActorConnection, MultiplexedChannelCache
@@ -137,8 +138,8 @@ class ConnectionPool:
             except Error:
                 return  # the actor is closing the connection in an orderly way
             await asyncio.sleep(_DEPARTED_CLOSE_SECONDS)
-            host = connection.host_actor if isinstance(connection, HostedActorConnection) else ""
-            if host != self._actor_client.cached_host_of_actor(actor):
+            process = connection.host_actor if isinstance(connection, HostedActorConnection) else actor
+            if process != self._actor_client.cached_process_of(actor):
                 connection.close("the actor has moved")
 
         if (deadline := self._dial_deadlines.pop(actor, None)) is not None:
@@ -169,7 +170,7 @@ class ConnectionPool:
             self._dial_deadlines.pop(actor, None)
 
     async def _connect(self, actor: str) -> Connection:
-        if host := self._actor_client.cached_host_of_actor(actor):
+        if is_host(host := self._actor_client.cached_process_of(actor)):
             return await self._open_channel_on_shared_socket(
                 actor, host, await self._host_actor_socket_pool.socket_to_process(host)
             )

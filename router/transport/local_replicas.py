@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from raylite.protocol import limits
-from raylite.protocol.catalogue import ActorPlacement
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.system import Settings, primary_or_replica_directory
 from raylite.router import backends
@@ -100,7 +99,10 @@ class LocalReplicaReaders:
         """Open the replica if it is in this region and its directory is on this node."""
         settings = self._settings
         entry = self._routing_table.cached_route(database_id)
-        if entry is None or ActorPlacement(replica_actor_name, self._client_region) not in entry.replicas:
+        dedicated = (
+            (one.actor, one.region) for one in (entry.replicas if entry else ()) if not one.is_hosted
+        )
+        if (replica_actor_name, self._client_region) not in dedicated:
             return None
         directory = primary_or_replica_directory(database_id, f"replica-{self._client_region}")
         return backends.open_local_replica(

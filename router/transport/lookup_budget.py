@@ -37,7 +37,7 @@ class RegistryLookupBudget:
 
         Return False if it is empty.
         """
-        process = primary.host_actor or primary.actor
+        process = primary.process
         full_at = max(now, self._bucket_full_at.get(process, now)) + 1 / REGISTRY_LOOKUPS_PER_SECOND
         if full_at - now > MAX_REGISTRY_LOOKUP_BURST / REGISTRY_LOOKUPS_PER_SECOND:
             return False
@@ -46,8 +46,8 @@ class RegistryLookupBudget:
 
     def refund_rate_limit_token(self, primary: ActorPlacement) -> None:
         """Put a lookup's token back into the bucket, because the database responded after that lookup."""
-        if (process := primary.host_actor or primary.actor) in self._bucket_full_at:
-            self._bucket_full_at[process] -= 1 / REGISTRY_LOOKUPS_PER_SECOND
+        if primary.process in self._bucket_full_at:
+            self._bucket_full_at[primary.process] -= 1 / REGISTRY_LOOKUPS_PER_SECOND
 
     def admit_unresponsive_primary_report(self, process: str, now: float) -> bool:
         """Return whether a process that runs primaries may be reported as unresponsive now, and if so, record the time.

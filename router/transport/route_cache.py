@@ -84,7 +84,7 @@ class RouteCache:
         )
         is_isolated = effective_placement_mode(entry.placement_mode, self._config) is PlacementMode.ISOLATED
         route.actors_with_private_files = tuple(
-            one.actor for one in replicas_and_primary(entry) if is_isolated or one.host_actor
+            one.actor for one in replicas_and_primary(entry) if is_isolated or one.is_hosted
         )
         route.on_demand_replica_region = on_demand_replica_region(entry, self._client_region, self._latencies)
         return route
@@ -112,13 +112,13 @@ def build_routing_candidates(
 ) -> tuple[Candidate, ...]:
     """Return the `Candidate` objects for a routing policy to rank: the replicas, and then the primary.
 
-    A primary or replica that runs in a host actor gets the round-trip time of that host actor.
+    Each gets the round-trip time of its process.
     """
 
     def candidate(one: ActorPlacement) -> Candidate:
         known = health.get(one.actor) or ActorHealth()
-        measured = round_trips_ms.get(one.host_actor, round_trips_ms.get(one.actor))
-        alive = known.alive and (one.host_actor or one.actor) not in silent_hosts
+        measured = round_trips_ms.get(one.process, round_trips_ms.get(one.actor))
+        alive = known.alive and one.process not in silent_hosts
         return Candidate(one.actor, one.region, measured, known.lag_ms, alive, one == entry.primary)
 
     return tuple(candidate(one) for one in replicas_and_primary(entry))

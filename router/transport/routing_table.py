@@ -190,7 +190,7 @@ class RoutingTableWatcher:
             if is_old and (lookup := self._recheck_route_with_registry(name, record)) is not None:
                 await asyncio.wait([lookup], timeout=limits.ROUTE_LOOKUP_TIMEOUT_SECONDS)
         route = record.route or await self._wait_for_initial_route(name, record)
-        self._remember_host_actors_of_route(route)
+        self._remember_processes_of_route(route)
         return route
 
     async def wait_for_route_change(self, name: str, seconds: float, *, had_route: bool) -> None:
@@ -219,10 +219,8 @@ class RoutingTableWatcher:
         """Report an unresponsive primary to the registry, unless its process has just been reported. Never raise."""
         record = self._get_or_create_route_record(name)
         # Without a route, all queries that wait for a late registry get here.
-        host = record.route.primary.host_actor if record.route else ""
-        if self._lookup_budget.admit_unresponsive_primary_report(
-            host or primary_actor_name(name), self._loop.time()
-        ):
+        process = record.route.primary.process if record.route else primary_actor_name(name)
+        if self._lookup_budget.admit_unresponsive_primary_report(process, self._loop.time()):
             # The database may be hibernating.
             await asyncio.wait([self._start_or_join_registry_lookup(name, record)])
             await self._actor_client.report_primary_missing(name)
@@ -281,7 +279,7 @@ class RoutingTableWatcher:
             record.hibernating_id = ""
             if route is not None:
                 self._records_by_id[route.database_id] = record
-                self._remember_host_actors_of_route(route)
+                self._remember_processes_of_route(route)
             _wake_route_change_waiters(record)
         self._notify_route_change_listeners(name)
 
@@ -290,9 +288,9 @@ class RoutingTableWatcher:
             for listener in self.departure_listeners:
                 listener(actor)
 
-    def _remember_host_actors_of_route(self, route: RouteEntry) -> None:
+    def _remember_processes_of_route(self, route: RouteEntry) -> None:
         for copy in replicas_and_primary(route):
-            self._actor_client.cache_host_of_actor(copy.actor, copy.host_actor)
+            self._actor_client.cache_process_of(copy.actor, copy.process)
 
     def _notify_route_change_listeners(self, name: str | None) -> None:
         for listener in self.route_change_listeners:

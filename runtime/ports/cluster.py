@@ -57,11 +57,11 @@ class Cluster(Protocol):
     """
 
     def actor_proxy(
-        self, kind: Callable[..., ActorT], name: str, *, host: str = "", seconds: float = ...
+        self, kind: Callable[..., ActorT], name: str, *, process: str | None = None, seconds: float = ...
     ) -> ActorT:
         """Return a proxy with the interface `kind` for the named actor. Its calls time out after `seconds`.
 
-        For a primary or replica that runs inside a host actor, `host` is that host actor's name.
+        A primary or replica is called through its `process`.
         """
 
     async def start_host(self, name: str, wish: Wish) -> None:

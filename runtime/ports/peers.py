@@ -16,7 +16,7 @@ from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.actors import CommonActorMethods, RoutingActorMethods
 from raylite.runtime.ports.registry import (
-    LocateHosts,
+    LocateProcesses,
     RegistryClient,
     ReportMissingPrimary,
     ReportSilentPrimaries,
@@ -26,7 +26,7 @@ from raylite.runtime.ports.rpc import (
     actor_display_name,
     is_actor_not_running_error,
     make_actor_proxy,
-    route_calls_through_host,
+    route_calls_through_process,
 )
 from raylite.runtime.ports.standby import StandbyLink
 from raylite.runtime.stream.handshake import Endpoint
@@ -34,7 +34,7 @@ from raylite.runtime.stream.handshake import Endpoint
 ResultT = TypeVar("ResultT")
 
 _MAX_CACHED_ACTOR_LOCATIONS: Final = 10_000
-"""The number of primaries and replicas whose hosts a process caches."""
+"""The number of primaries and replicas whose locations a process caches."""
 _HOST_LOOKUP_BATCH_SECONDS: Final = 0.1
 """Pause between two requests that ask the registry for actors' hosts. Lookups made meanwhile share a request."""
 _MAX_ROUND_TRIP_SECONDS: Final = 0.5
@@ -45,7 +45,7 @@ _HEDGE_AFTER_ROUND_TRIPS: Final = 1.5
 class PeerActorClient:
     """Finds and calls a system's actors by name.
 
-    A primary or replica that runs inside a host actor is called through that host actor.
+    A primary or replica is called through the process that runs it.
 
     Args:
         call_process: Calls a method of an actor that has its own process.
@@ -59,7 +59,9 @@ class PeerActorClient:
         self.call_top_level_actor = call_process
         self.standby = StandbyLink(call_process)
         self._should_look_up = is_lookup_slow
-        self._host_by_actor: BoundedStringKeyCache[str] = BoundedStringKeyCache(_MAX_CACHED_ACTOR_LOCATIONS)
+        self._process_by_actor: BoundedStringKeyCache[str] = BoundedStringKeyCache(
+            _MAX_CACHED_ACTOR_LOCATIONS
+        )
         self._next_guess_at: BoundedStringKeyCache[float] = BoundedStringKeyCache(_MAX_CACHED_ACTOR_LOCATIONS)
         self._round_trip_seconds: BoundedStringKeyCache[float] = BoundedStringKeyCache(
             _MAX_CACHED_ACTOR_LOCATIONS
@@ -77,7 +79,7 @@ class PeerActorClient:
         *arguments: object,
         seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS,
     ) -> Any:
-        """Call a method of the named actor, directly or through the host actor that runs it.
+        """Call a method of the named actor, in the process that runs it.
 
         The registry is asked for the location only if a primary or replica has moved.
         """
@@ -91,35 +93,35 @@ class PeerActorClient:
         self, actor: str, request: Callable[[ActorMethodCaller], Awaitable[ResultT]], seconds: float
     ) -> ResultT:
         """Make a request at the actor's last known location. If it is not there, ask the registry once."""
-        cached = self.cached_host_of_actor(actor)
+        cached = self.cached_process_of(actor)
         try:
-            return await request(route_calls_through_host(self.call_top_level_actor, cached))
+            return await request(route_calls_through_process(self.call_top_level_actor, cached))
         except Unreachable as error:
             if not (is_primary_or_replica(actor) and is_actor_not_running_error(error)):
                 raise
             try:
-                (host,) = await self.registry.perform(
-                    LocateHosts((actor,)), min(seconds, limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
+                (process,) = await self.registry.perform(
+                    LocateProcesses((actor,)), min(seconds, limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
                 )
             except Unreachable:
                 raise error from None
-            if host == cached:
+            if process == cached:
                 raise
-        self.cache_host_of_actor(actor, host)
-        return await request(route_calls_through_host(self.call_top_level_actor, host))
+        self.cache_process_of(actor, process)
+        return await request(route_calls_through_process(self.call_top_level_actor, process))
 
-    # The hosts of guests
+    # The processes of guests
 
-    def cache_host_of_actor(self, actor: str, host: str) -> None:
-        """Cache which host actor runs a primary or replica. Use "" for one that has its own process."""
-        self._host_by_actor.put(actor, host)
+    def cache_process_of(self, actor: str, process: str) -> None:
+        """Cache which process runs a primary or replica."""
+        self._process_by_actor.put(actor, process)
 
-    def cached_host_of_actor(self, actor: str) -> str:
-        """Return the name of the host actor last known to run a primary or replica, or "" if there is none."""
-        return self._host_by_actor.get(actor, "")
+    def cached_process_of(self, actor: str) -> str:
+        """Return the process that is last known to run an actor. The first guess is a process of the actor's name."""
+        return self._process_by_actor.get(actor, actor)
 
     async def locate_actor_process(self, actor: str, *, refresh: bool) -> str:
-        """Return the name of the Ray actor that runs a primary or replica: its host actor's, or else its own.
+        """Return the name of the process that runs a primary or replica.
 
         Without `refresh`, or if the registry does not respond, the result is the last known location. Use this
         method on one event loop only.
@@ -130,26 +132,26 @@ class PeerActorClient:
         Raises:
             Unreachable: The registry does not respond, and neither this process nor the standby knows a location.
         """
-        if refresh or actor not in self._host_by_actor:
+        if refresh or actor not in self._process_by_actor:
             self._actors_to_look_up[actor] = None
             if self._lookup_batch_task is None:
                 self._lookup_batch_task = asyncio.create_task(self._run_host_lookup_batch())
             await asyncio.wait([self._lookup_batch_task], timeout=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
-        if actor not in self._host_by_actor and actor not in self.standby.notice.endpoints:
+        if actor not in self._process_by_actor and actor not in self.standby.notice.endpoints:
             raise Unreachable(actor, "the registry has not said yet where the actor runs")
-        return self.cached_host_of_actor(actor) or actor
+        return self.cached_process_of(actor)
 
     async def _run_host_lookup_batch(self) -> None:
-        """Ask for the hosts of all waiting actors. The request outlasts its callers, so a late response counts."""
+        """Ask where all waiting actors run. The request outlasts its callers, so a late response counts."""
         async with self._lookup_lock:
             await asyncio.sleep(self._last_lookup_at + _HOST_LOOKUP_BATCH_SECONDS - boottime())
             actors = tuple(self._actors_to_look_up)
             self._actors_to_look_up = {}
             self._lookup_batch_task = None
             with contextlib.suppress(Error):  # the last known locations stay
-                hosts = await self.registry.perform(LocateHosts(actors))
-                for actor, host in zip(actors, hosts, strict=True):
-                    self.cache_host_of_actor(actor, host)
+                processes = await self.registry.perform(LocateProcesses(actors))
+                for actor, process in zip(actors, processes, strict=True):
+                    self.cache_process_of(actor, process)
             self._last_lookup_at = boottime()
 
     # Endpoints

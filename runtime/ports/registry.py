@@ -152,8 +152,8 @@ class ListEntriesById(Operation[list[DatabaseEntry]], frozen=True):
     effect = Effect.READS
 
 
-class LocateHosts(Operation[list[str]], frozen=True):
-    """Get the name of the host actor that runs each primary or replica, or "" where none does."""
+class LocateProcesses(Operation[list[str]], frozen=True):
+    """Get the name of the process that runs each primary or replica."""
 
     actors: tuple[str, ...]
 

@@ -54,26 +54,25 @@ class _ActorProxy:
         return partial(self._call, self._name, method, seconds=self._timeout_seconds)
 
 
-def route_calls_through_host(call: ActorMethodCaller, host: str) -> ActorMethodCaller:
-    """Return an `ActorMethodCaller` that reaches a primary or replica through the host actor named `host`.
-
-    If `host` is "", return `call` unchanged.
-    """
+def route_calls_through_process(call: ActorMethodCaller, process: str) -> ActorMethodCaller:
+    """Return an `ActorMethodCaller` that reaches the guests of the named process, and that process itself."""
 
     async def call_guest(
         actor: str, method: str, /, *arguments: object, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
     ) -> Any:
+        if actor == process:
+            return await call(process, method, *arguments, seconds=seconds)
         try:
-            result = await call(host, "call_guest", actor, method, *arguments, seconds=seconds)
+            result = await call(process, "call_guest", actor, method, *arguments, seconds=seconds)
         except Unreachable as error:
-            if error.what != host:
+            if error.what != process:
                 raise
             raise Unreachable(actor, error.reason) from error
         if isinstance(result, ActorNotHostedReply):
             raise Unreachable(actor, ACTOR_NOT_RUNNING_REASON)
         return result
 
-    return call_guest if host else call
+    return call_guest
 
 
 def is_actor_not_running_error(error: Unreachable) -> bool:

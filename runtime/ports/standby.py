@@ -23,7 +23,7 @@ from raylite.runtime.ports.rpc import (
     actor_display_name,
     is_actor_not_running_error,
     operation_in_call,
-    route_calls_through_host,
+    route_calls_through_process,
 )
 from raylite.runtime.stream.handshake import Endpoint
 
@@ -83,7 +83,7 @@ class StandbyLink:
         ):  # a command, for example, does not `follow`
             self._stale_at = boottime() + _CHECK_TIMEOUT_SECONDS
             await self._fetch_notice("", min(seconds, _CHECK_TIMEOUT_SECONDS))
-        call_standby = route_calls_through_host(self._call, STANDBY_ACTOR_NAME)
+        call_standby = route_calls_through_process(self._call, STANDBY_ACTOR_NAME)
         if actor in self.notice.stands_in_for:
             try:
                 return await call_standby(actor, method, *arguments, seconds=seconds)

@@ -25,10 +25,10 @@ import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.hosting import is_primary_or_replica
+from raylite.protocol.hosting import is_host, is_primary_or_replica
 from raylite.protocol.operations import DeleteDatabase, SetPlacement
 from raylite.protocol.status import ActorStatus, Verified
-from raylite.runtime.ports.registry import LocateHosts, LookUp, RegistryClient
+from raylite.runtime.ports.registry import LocateProcesses, LookUp, RegistryClient
 
 Say = Callable[[str], None]
 SECONDS = (0.2, 1.0, 3.0, 8.0)
@@ -211,8 +211,10 @@ class Faults:
     async def _move(self, chance: random.Random) -> None:
         """Start a move to a dedicated actor or back. The next faults meet it halfway."""
         with contextlib.suppress(raylite.Error):
-            (is_hosted,) = await RegistryClient(ray_calls.call).perform(LocateHosts((self._setting.primary,)))
-            placement = "dedicated" if is_hosted else "shared"
+            (process,) = await RegistryClient(ray_calls.call).perform(
+                LocateProcesses((self._setting.primary,))
+            )
+            placement = "dedicated" if is_host(process) else "shared"
             await RegistryClient(ray_calls.call).perform(
                 SetPlacement(placement, database=self._setting.database), seconds=10
             )
@@ -326,8 +328,8 @@ async def _processes(actors: Sequence[str]) -> tuple[str, ...]:
     async def process(actor: str) -> str:
         with contextlib.suppress(raylite.Error):
             if is_primary_or_replica(actor):
-                (host,) = await RegistryClient(ray_calls.call).perform(LocateHosts((actor,)), seconds=1)
-                return host or actor
+                (name,) = await RegistryClient(ray_calls.call).perform(LocateProcesses((actor,)), seconds=1)
+                return name
         return actor
 
     return tuple(await asyncio.gather(*map(process, actors)))

@@ -93,9 +93,7 @@ def fill_the_node_of_the_registry(cluster: SeveralNodes, load: Load) -> tuple[st
     wait_until(lambda: registry(LookUp(f"idle-{name}")).is_hibernating, 90)
     wait_until(lambda: f"replica:own-{name}:{NODES[name]}" in actors_on(node), 90)
     there = actors_on(node)
-    assert {"registry", f"primary:own-{name}", registry(LookUp(f"guest-{name}")).primary_host_actor} <= {
-        *there
-    }
+    assert {"registry", f"primary:own-{name}", registry(LookUp(f"guest-{name}")).primary_process} <= {*there}
     assert {*member_follower_names(registry(LookUp(f"idle-{name}")).members)} & {*there}
     return name, node
 

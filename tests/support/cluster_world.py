@@ -128,7 +128,7 @@ class FakeCluster:
         self.wishes[actor] = wish
         self._starting_until = asyncio.get_running_loop().time() + self.start_seconds
 
-    def actor_proxy(self, kind, name, *, host="", seconds=0.0):
+    def actor_proxy(self, kind, name, *, process=None, seconds=0.0):
         return FakeActor(self, name)
 
     async def host_names(self) -> Sequence[str]:

@@ -42,7 +42,7 @@ def database(
         regions,
         "auto",
         0,
-        hosts_by_actor=hosts,
+        hosts_by_actor={actor: host for actor, host in hosts.items() if host},
         on_demand_regions=on_demand,
     )
 
@@ -89,8 +89,8 @@ class World:
         return None
 
     async def send_query(self, actor: str, query: Query, seconds: float) -> Answer:
-        name, host = actor.split(":")[1], self.actor_client.cached_host_of_actor(actor)
-        if name in self.asleep or host in self.down or host != self.catalogue[name].hosts_by_actor[actor]:
+        name, host = actor.split(":")[1], self.actor_client.cached_process_of(actor)
+        if name in self.asleep or host in self.down or host != self.catalogue[name].process_of(actor):
             raise Unreachable(actor, "refused")
         return Answer([], "", actor, "enam", True, False)
 

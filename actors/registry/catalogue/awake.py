@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Generator
 
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
-from raylite.protocol.hosting import PrimaryOrReplicaConfig
+from raylite.protocol.hosting import PrimaryOrReplicaConfig, is_host
 from raylite.protocol.system import (
     PrimaryConfig,
     ReplicaConfig,
@@ -43,14 +43,14 @@ class AwakeDatabases:
         if (before := self.entries_by_name.pop(name, None)) is not None:
             del self._names_by_id[before.database_id]
             self.databases_with_own_processes.pop(name, None)
-            self.hosted_database_count -= bool(before.primary_host_actor)
+            self.hosted_database_count -= before.is_hosted
             for actor, host in before.hosts_by_actor.items():
                 del self._actor_names_by_host[host][actor]
         if entry is not None and not entry.is_hibernating:
             self.entries_by_name[name] = entry
             self._names_by_id[entry.database_id] = name
-            self.hosted_database_count += bool(entry.primary_host_actor)
-            if entry.state is DatabaseState.ACTIVE and not entry.primary_host_actor:
+            self.hosted_database_count += entry.is_hosted
+            if entry.state is DatabaseState.ACTIVE and not entry.is_hosted:
                 self.databases_with_own_processes[name] = None
             for actor, host in entry.hosts_by_actor.items():
                 self._actor_names_by_host.setdefault(host, {})[actor] = None
@@ -59,10 +59,10 @@ class AwakeDatabases:
         """Return the catalogue entry of the database with this id, or None if it is unknown or hibernating."""
         return self.entries_by_name.get(self._names_by_id.get(database_id, ""))
 
-    def host_actor_running(self, actor: str) -> str:
-        """Return the name of the host actor that runs a primary or replica, or "" if none does."""
+    def process_running(self, actor: str) -> str:
+        """Return the name of the process that runs a primary or replica, or else the actor's own name."""
         entry = self.entries_by_name.get(database_of_actor(actor))
-        return entry.hosts_by_actor.get(actor, "") if entry else ""
+        return entry.process_of(actor) if entry else actor
 
     @property
     def non_empty_host_names(self) -> list[str]:
@@ -81,25 +81,25 @@ class AwakeDatabases:
         ]
 
     def used_and_reserved_slot_count(self, host: str) -> int:
-        """Return the number of primaries and replicas that occupy or have reserved a slot in a host actor.
+        """Return the number of primaries and replicas that occupy or have reserved a slot in a host actor."""
+        return len(self._actor_names_by_host.get(host, ())) + self._reserved_slots[host]
 
-        If `host` is "", count the databases that have or have reserved dedicated actors instead.
-        """
-        placed = self._actor_names_by_host.get(host, {}) if host else self.databases_with_own_processes
-        return len(placed) + self._reserved_slots[host]
+    @property
+    def dedicated_slot_count(self) -> int:
+        """The number of databases that have or have reserved dedicated processes."""
+        reserved = sum(not is_host(process) for process in self._reserved_slots)
+        return len(self.databases_with_own_processes) + reserved
 
     @contextlib.contextmanager
-    def reserve_host_actor_slot(self, host: str) -> Generator[None]:
-        """Reserve a slot in a host actor for a primary or replica, for the duration of the `with` block.
-
-        The caller commits the placement inside the block. If `host` is "", the reservation counts toward the
-        limit on databases with dedicated actors.
-        """
-        self._reserved_slots[host] += 1
+    def reserve_slot(self, process: str) -> Generator[None]:
+        """Reserve a guest's place in a process during the block, which commits the placement."""
+        self._reserved_slots[process] += 1
         try:
             yield
         finally:
-            self._reserved_slots[host] -= 1
+            self._reserved_slots[process] -= 1
+            if not self._reserved_slots[process]:
+                del self._reserved_slots[process]
 
 
 def primary_config(entry: DatabaseEntry, lock_seconds: float = 0.0) -> PrimaryConfig:

@@ -190,4 +190,4 @@ class DatabaseEntryStore:
 
 
 def _primary_location(entry: DatabaseEntry) -> str:
-    return entry.primary_host_actor or f"its own actor in {entry.region}"
+    return entry.primary_process if entry.is_hosted else f"its own actor in {entry.region}"

@@ -6,7 +6,7 @@ from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.dispatch import Needs, handles
 from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
-from raylite.runtime.ports.registry import GetLimits, ListEntries, ListEntriesById, LocateHosts
+from raylite.runtime.ports.registry import GetLimits, ListEntries, ListEntriesById, LocateProcesses
 
 
 class CatalogueReader:
@@ -30,9 +30,9 @@ class CatalogueReader:
     async def list_page_by_id(self, operation: ListEntriesById) -> list[DatabaseEntry]:
         return await self._catalogue.list_page_by_id(operation.after, operation.limit)
 
-    @handles(LocateHosts, Needs.OPEN_CATALOGUE)
-    async def locate_hosts(self, operation: LocateHosts) -> list[str]:
-        return [self._awake.host_actor_running(actor) for actor in operation.actors]
+    @handles(LocateProcesses, Needs.OPEN_CATALOGUE)
+    async def locate_processes(self, operation: LocateProcesses) -> list[str]:
+        return [self._awake.process_running(actor) for actor in operation.actors]
 
     @handles(GetLimits, Needs.OPEN_CATALOGUE)
     async def get_limits(self, operation: GetLimits) -> VersionedLimits:

@@ -190,7 +190,7 @@ class NodeEvacuator:
             return node in self._node_monitor.draining_node_ids  # the drain may have been undone meanwhile
 
         entry = self._databases.find_active_database(database_of_actor(actor))
-        if entry is None or entry.host_actor_by_primary_or_replica.get(actor) != "":
+        if entry is None or entry.processes_by_actor.get(actor) != actor:
             self._reconciler.stop_unless_wanted((actor,))
             return
         self._check_has_other_node(entry.allowed_regions)

@@ -171,12 +171,12 @@ class Failover:
                 moved = await self._mover.move_together(host, batch, choose_host)
             finally:
                 for entry in filter(None, map(self._databases.find_active_database, batch)):
-                    if entry.primary_host_actor == name:
+                    if entry.primary_process == name:
                         self._schedule_failover(entry)
             if moved and trouble:
                 self._locations.record_failure(node, moved[0].name)
             for entry in moved:
-                self._record_failover(entry, node, trouble, entry.primary_host_actor, decisions[entry.name])
+                self._record_failover(entry, node, trouble, entry.primary_process, decisions[entry.name])
 
     def _only_lacks_file(self, entry: DatabaseEntry) -> bool:
         return self._trouble(entry) == Trouble(Fault.REPLAYING) and not self._has_failed(
@@ -244,7 +244,7 @@ class Failover:
         to = self._hosts.destination(entry, decision.successor.host)
         if not to.host:  # without the head, this fails while the old primary still runs
             await self._locations.look_up(actor)
-        elif has_process_failed and not entry.primary_host_actor:
+        elif has_process_failed and not entry.is_hosted:
             new_process = Destination(node=self._hosts[to.host].node)  # it could end a host too
             to = new_process if await self._locations.is_head_up([new_process.node]) else to
         async with contextlib.nullcontext() if to.host else self._process_starts:
@@ -269,7 +269,7 @@ class Failover:
         entry = self._databases.find_active_database(name := database_of_actor(actor))
         if entry is None or not self._watch.can_commit(primary_config(entry).members):
             return
-        if not entry.primary_host_actor:
+        if not entry.is_hosted:
             # Supervision replaces a silent one.
             is_down = await self._locations.is_region_down(region_of_replica(actor))
             if self._locations.state_of(actor) is NodeState.CANNOT_WRITE and not is_down:

@@ -114,9 +114,8 @@ class DatabaseCreator:
         if placement == PlacementMode.AUTO and parent.placement_mode == PlacementMode.ISOLATED:
             placement = PlacementMode.ISOLATED
         nodes = self._reconciler.node_with_file
-        primary = parent.route.primary
         with contextlib.suppress(Error):
-            process = await self._cluster.actor_process_state(primary.host_actor or primary.actor)
+            process = await self._cluster.actor_process_state(parent.primary_process)
             nodes[operation.fork_id] = process.node
         try:
             return await self._create(

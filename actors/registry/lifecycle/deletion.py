@@ -108,9 +108,9 @@ class DatabaseDeleter:
 
         A deletion that keeps no writes proceeds if this fails. They then stop when the followers delete the log.
         """
-        host = entry.primary_host_actor
-        if entry.state is DatabaseState.ACTIVE and host and not self._reconciler.is_lost(host):
-            primary = self._cluster.actor_proxy(Primary, primary_actor_name(entry.name), host=host)
+        host = entry.primary_process
+        if entry.is_hosted and not self._reconciler.is_lost(host):
+            primary = self._cluster.actor_proxy(Primary, primary_actor_name(entry.name), process=host)
             with contextlib.suppress(Error):
                 await primary.set_limits(entry.database_id, entry.limits)
 
@@ -192,7 +192,7 @@ class DatabaseDeleter:
 
     def _primary(self, entry: DatabaseEntry) -> Primary:
         actor, seconds = primary_actor_name(entry.name), limits.LAST_UPLOAD_SECONDS
-        return self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor, seconds=seconds)
+        return self._cluster.actor_proxy(Primary, actor, process=entry.primary_process, seconds=seconds)
 
 
 def _not_deleted_error(entry: DatabaseEntry, reason: str) -> NotChanged:

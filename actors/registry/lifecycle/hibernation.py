@@ -104,7 +104,7 @@ class Hibernator:
         if not self._reconciler.has_host_applied_full_assignments(entry):
             return False
         instance = self._reconciler.find_tracked_primary_actor(entry.name)
-        replicas = (self._fetch_idle_seconds(one.actor, one.host_actor) for one in entry.route.replicas)
+        replicas = (self._fetch_idle_seconds(one.actor, one.process) for one in entry.route.replicas)
         if min(await asyncio.gather(*replicas), default=math.inf) < idle_seconds:
             return False
         if not is_evicted:
@@ -143,18 +143,13 @@ class Hibernator:
         awake = self._databases.awake_databases
         closing = self._closing_by_host.get(host, set())
         kept = {*self.actors_that_failed_to_close(host)}
-        leaving = sum(awake.host_actor_running(actor) == host for actor in closing)
+        leaving = sum(awake.process_running(actor) == host for actor in closing)
         excess = guest_count_to_evict(
             awake.used_and_reserved_slot_count(host) - leaving, report.max_hosted_actors
         )
         for actor, idle_seconds in report.longest_idle_actors_and_seconds:
             entry = self._databases.find_active_database(database_of_actor(actor))
-            if (
-                entry is None
-                or entry.hosts_by_actor.get(actor, actor) != host
-                or actor in closing
-                or actor in kept
-            ):
+            if entry is None or entry.process_of(actor) != host or actor in closing or actor in kept:
                 continue
             is_primary = actor == primary_actor_name(entry.name)
             # A replica waits longer, because it usually closes with its database.
@@ -163,7 +158,7 @@ class Hibernator:
             )
             is_due = bool(self.hibernate_after_seconds) and idle_seconds >= due_seconds
             is_due = is_due and (is_primary or not has_always_on_replicas(entry))
-            is_evicted = actor != host and excess > 0 and idle_seconds >= MIN_IDLE_SECONDS_BEFORE_EVICTION
+            is_evicted = entry.is_hosted and excess > 0 and idle_seconds >= MIN_IDLE_SECONDS_BEFORE_EVICTION
             if (is_due or is_evicted) and len(closing) < _MAX_PENDING_ACTOR_CLOSES_PER_HOST:
                 excess -= 1
                 closing.add(actor)
@@ -202,12 +197,12 @@ class Hibernator:
                 await self._reconciler.close_hosted_replica(now, actor)
         return True
 
-    async def _fetch_idle_seconds(self, actor: str, host: str) -> float:
-        if self._reconciler.is_lost(host or actor):  # the lost region's primaries may be waiting for room
+    async def _fetch_idle_seconds(self, actor: str, process: str) -> float:
+        if self._reconciler.is_lost(process):  # the lost region's primaries may be waiting for room
             return math.inf
         try:
             copy = self._cluster.actor_proxy(
-                ActorService, actor, host=host, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+                ActorService, actor, process=process, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
             )
             return (await copy.status()).idle_seconds
         except Error:  # an actor that does not respond serves no client
@@ -223,6 +218,6 @@ async def quiesce_primary(
     """
     seconds = limits.PRIMARY_QUIESCE_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
     primary = cluster.actor_proxy(
-        Primary, primary_actor_name(entry.name), host=entry.primary_host_actor, seconds=seconds
+        Primary, primary_actor_name(entry.name), process=entry.primary_process, seconds=seconds
     )
     return await primary.quiesce(entry.database_id, idle_seconds, compacts)

@@ -97,10 +97,12 @@ class Relocator:
         if entry.region == region:
             return True
         node = await self._locations.choose_node(Wish(region, (region,)))
-        host = entry.primary_host_actor and await self._hosts.choose_host(
-            actor, Wish(region, entry.allowed_regions)
+        host = (
+            await self._hosts.choose_host(actor, Wish(region, entry.allowed_regions))
+            if entry.is_hosted
+            else ""
         )
-        if host and host == entry.primary_host_actor:  # it has failed over into that region
+        if host == entry.primary_process:  # it has failed over into that region
             return True
         to = Destination(host, node, region)
         return await self._mover.move(entry, actor, to, Urgency.PLANNED, lambda now: now.moving_to == region)
@@ -109,12 +111,12 @@ class Relocator:
         actor = primary_actor_name(entry.name)
         candidates = await self._bootstrapper.candidate_followers(entry)
         seconds = limits.FOLLOWER_REPLACEMENT_TIMEOUT_SECONDS + limits.ACTOR_CALL_TIMEOUT_SECONDS
-        primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor)
+        primary = self._cluster.actor_proxy(Primary, actor, process=entry.primary_process)
         await primary.wait_until_started()
         members = await primary.current_follower_names()
         if not members or len(candidates) < limits.FOLLOWERS:
             raise Unreachable(actor, "too few followers are available, or the membership is still changing")
-        primary = self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor, seconds=seconds)
+        primary = self._cluster.actor_proxy(Primary, actor, process=entry.primary_process, seconds=seconds)
         swaps = plan_follower_swaps(
             entry.database_id, candidates, members, entry.moving_to, self._locations.regions, is_moving=True
         )

@@ -86,7 +86,7 @@ class DatabaseRenamer:
         if self._locations.is_lost(entry.primary_process):  # the failover needs the lock
             raise NotChanged(refusal, "its primary's node is lost, and it has not failed over yet")
         try:
-            if not entry.primary_host_actor:  # its file spares the successor a download
+            if not entry.is_hosted:  # its file spares the successor a download
                 node = self._locations.node_of(entry, actor) or await self._locations.look_up(actor)
                 self._reconciler.node_with_file[entry.database_id] = node
             await self._mover.drain(entry, Urgency.PLANNED)
@@ -105,7 +105,6 @@ class DatabaseRenamer:
 
 def _with_name(entry: DatabaseEntry, name: str) -> DatabaseEntry:
     """Hosted replicas start again on demand."""
-    host = entry.primary_host_actor
     return msgspec.structs.replace(entry, name=name).with_host_actor_assignments(
-        {primary_actor_name(name): host} if host else {}
+        {primary_actor_name(name): entry.primary_process} if entry.is_hosted else {}
     )

@@ -112,7 +112,7 @@ class DatabaseWaker:
                     self._slots,
                 ):
                     entry = await self._databases.commit_entry(active)
-                if not entry.primary_host_actor or has_always_on_replicas(entry):
+                if not entry.is_hosted or has_always_on_replicas(entry):
                     self._reconciler.schedule_reconcile(name)  # for the replicas
             # If the database was active already, the caller should learn why the primary does not start.
             await self._reconciler.reconcile(name, replicas=False)

@@ -77,7 +77,7 @@ class PlacementBalancer:
         try:
             yield
         finally:
-            if not entry.primary_host_actor:
+            if not entry.is_hosted:
                 self.promote_later(entry.name)
 
     def schedule_placement_check(self, name: str) -> None:
@@ -87,7 +87,7 @@ class PlacementBalancer:
     def check_placement_mode(self, entry: DatabaseEntry) -> None:
         """Schedule the promotion of a database that has woken in a host, although it should have dedicated actors."""
         if entry.name in self._locations.displaced or (
-            entry.primary_host_actor and self._effective_placement_mode(entry).is_dedicated
+            entry.is_hosted and self._effective_placement_mode(entry).is_dedicated
         ):
             self._lane.add(entry.name)
 
@@ -98,7 +98,7 @@ class PlacementBalancer:
         self._cooldown_ends = {name: at for name, at in self._cooldown_ends.items() if at > now}
         for name, _ in () if self._lane.is_busy else self._busy_tracker.persistently_busy_databases(now):
             entry = self._databases.find_active_database(name)
-            if entry and entry.primary_host_actor and self._may_move_database(entry):
+            if entry and entry.is_hosted and self._may_move_database(entry):
                 self._lane.add(name)
                 break
         if report.actors_stuck_stopping and not host.stuck_actors:
@@ -110,11 +110,11 @@ class PlacementBalancer:
             return False
         if entry := self._databases.awake_databases.entries_by_name.get(name):
             mode = self._effective_placement_mode(entry)
-            if mode is PlacementMode.AUTO and entry.primary_host_actor:
+            if mode is PlacementMode.AUTO and entry.is_hosted:
                 if not (name in self._locations.displaced or await self._make_room_if_busy(name)):
                     return True
                 mode = PlacementMode.DEDICATED
-            must_switch = mode.is_dedicated if entry.primary_host_actor else mode is PlacementMode.SHARED
+            must_switch = mode.is_dedicated if entry.is_hosted else mode is PlacementMode.SHARED
             if must_switch and not await self._switch(entry):
                 return False
         self._locations.displaced.pop(name, None)
@@ -131,16 +131,16 @@ class PlacementBalancer:
         awake = self._databases.awake_databases
         nodes = await self._node_monitor.nodes_eligible_for_actors(cached=True)
         slots = max_databases_with_own_actors(self._config, len(nodes))
-        if awake.used_and_reserved_slot_count("") >= slots:
+        if awake.dedicated_slot_count >= slots:
             rates = self._query_rates_of_dedicated_databases()
             quiet = self._databases.find_active_database(
                 promotion.database_to_move_to_shared_host(rates, rate())
             )
-            if rate() and quiet and not quiet.primary_host_actor and self._may_move_database(quiet):
+            if rate() and quiet and not quiet.is_hosted and self._may_move_database(quiet):
                 # If it refuses, the next attempt tries another.
                 self._cooldown_ends[quiet.name] = boottime() + 2 * _MOVE_RETRY_SECONDS
                 await self._switch(quiet)
-        return awake.used_and_reserved_slot_count("") < slots
+        return awake.dedicated_slot_count < slots
 
     async def _switch(self, entry: DatabaseEntry) -> bool:
         """Move a hosted database to dedicated actors, or the reverse, on the same node if possible."""
@@ -148,7 +148,7 @@ class PlacementBalancer:
         # Without the head, this fails before the move holds the lock that a failover needs.
         to = Destination(node=await self._locations.look_up(entry.primary_process))
         wish = database_wish(entry, actor)._replace(node=to.node)
-        if not entry.primary_host_actor:
+        if not entry.is_hosted:
             to = Destination(await self._hosts.choose_host(actor, wish))
         elif await self._must_move_first(entry, wish):
             return False
@@ -166,7 +166,7 @@ class PlacementBalancer:
 
     async def _must_move_first(self, entry: DatabaseEntry, wish: Wish) -> bool:
         """Return whether a hosted primary is about to leave its node, so that a process there would be wasted."""
-        if self._hosts[entry.primary_host_actor].is_about_to_stop:
+        if self._hosts[entry.primary_process].is_about_to_stop:
             return True
         if self._effective_placement_mode(entry) is PlacementMode.ISOLATED:
             return False
@@ -203,10 +203,12 @@ class PlacementBalancer:
                 pinned = msgspec.structs.replace(entry, placement_mode=PlacementMode.DEDICATED.value)
                 entry = await self._databases.commit_entry(pinned)
         self.promote_later(name)
-        if host := entry.primary_host_actor:
+        if entry.is_hosted:
             actor = primary_actor_name(name)
             urgency = Urgency.LOST if actor in stuck else Urgency.FAULT
-            await self._mover.move(entry, actor, Destination(node=self._hosts[host].node), urgency)
+            await self._mover.move(
+                entry, actor, Destination(node=self._locations.node_of(entry, actor)), urgency
+            )
 
     def _effective_placement_mode(self, entry: DatabaseEntry) -> PlacementMode:
         return effective_placement_mode(entry.placement_mode, self._config)
@@ -222,7 +224,7 @@ class PlacementBalancer:
         awake = self._databases.awake_databases
         entries = (awake.entries_by_name[name] for name in awake.databases_with_own_processes)
         return {
-            entry.name: max(rates.get(one, 0.0) for one in entry.host_actor_by_primary_or_replica)
+            entry.name: max(rates.get(one, 0.0) for one in entry.processes_by_actor)
             for entry in entries
             if self._may_move_database(entry) and entry.primary_process in rates
         }

@@ -267,11 +267,7 @@ class HostPool:
         entry = self._awake.entries_by_name.get(database_of_actor(actor))
         if entry is None:
             return set()
-        return {
-            self._locations.node_of(entry, one)
-            for one in entry.host_actor_by_primary_or_replica
-            if one != actor
-        }
+        return {self._locations.node_of(entry, one) for one in entry.processes_by_actor if one != actor}
 
     def _best_candidates(self, loads: list[HostActorOccupancy], avoid: set[str]) -> list[HostActorOccupancy]:
         suspect = self._locations.suspect_nodes

@@ -59,7 +59,7 @@ class ActorLocations:
 
     def node_of(self, entry: DatabaseEntry, actor: str) -> str:
         """Return the node of a database's primary or replica, or "" if it is not known."""
-        return self.nodes.get(entry.hosts_by_actor.get(actor, actor), "")
+        return self.nodes.get(entry.process_of(actor), "")
 
     def live_node_of(self, process: str) -> Node | None:
         """Return an actor's node. Return None if it is unknown or dead, or if one machine simulates the regions."""

@@ -88,13 +88,14 @@ class DatabaseMover:
         an optional move finds it busy. Raises an `Error` if the move must wait, or if the new primary does not serve.
         """
         is_serving = actor == primary_actor_name(seen.name) and urgency is not Urgency.LOST
-        old_host = seen.hosts_by_actor.get(actor, "")
+        old_process = seen.process_of(actor)
+        new_process = self._after_move(seen, actor, to, urgency).process_of(actor)
         node = self._hosts[to.host].node if to.host else to.node
         with contextlib.ExitStack() as cleanup:
-            cleanup.enter_context(self._databases.awake_databases.reserve_host_actor_slot(to.host))
+            cleanup.enter_context(self._databases.awake_databases.reserve_slot(new_process))
             source = self._locations.node_of(seen, actor)
-            if urgency < Urgency.FAULT and not (old_host and source):
-                source = await self._locations.look_up(old_host or actor)
+            if urgency < Urgency.FAULT and not (seen.is_hosted and source):
+                source = await self._locations.look_up(old_process)
             if is_serving and node != source:
                 if urgency is Urgency.OPTIONAL and await self._primary(seen).is_checking_adopted_file():
                     return False
@@ -102,20 +103,22 @@ class DatabaseMover:
                     await self._locations.unless_lost(to.host, self._prepare_node(seen, node, urgency))
             if not is_serving and urgency is Urgency.OPTIONAL:
                 with contextlib.suppress(Error):
-                    replica_proxy = self._cluster.actor_proxy(Replica, actor, host=old_host)
+                    replica_proxy = self._cluster.actor_proxy(Replica, actor, process=old_process)
                     await replica_proxy.drain_transactions(_REPLICA_DRAIN_SECONDS)
             async with self._databases.lock_database_name(seen.name):
                 entry = self._databases.find_active_database(seen.name)
                 if not (
                     entry
                     and entry.database_id == seen.database_id
-                    and entry.host_actor_by_primary_or_replica.get(actor) == old_host
+                    and entry.processes_by_actor.get(actor) == old_process
                     and not (to.host and self._hosts[to.host].is_about_to_stop)
-                    and not (to.host and not old_host and not self._hosts.destination(entry, to.host).host)
+                    and not (
+                        to.host and not entry.is_hosted and not self._hosts.destination(entry, to.host).host
+                    )
                     and is_wanted(entry)
                 ):
                     return False
-                is_promotion = bool(old_host) and not to.host and urgency < Urgency.FAULT
+                is_promotion = entry.is_hosted and not to.host and urgency < Urgency.FAULT
                 if is_promotion:  # the reconciler stops the process if the move fails
                     cleanup.callback(self._reconciler.schedule_reconcile, entry.name)
                     with contextlib.suppress(
@@ -130,7 +133,7 @@ class DatabaseMover:
                 entry = await self._databases.commit_entry(self._after_move(entry, actor, to, urgency))
                 if to.host and urgency >= Urgency.FAULT:  # an interrupted promotion has left one too
                     self._reconciler.abandon_dedicated_actors(entry.name)
-                for replica in entry.route.replicas if old_host and not to.host else ():
+                for replica in entry.route.replicas if seen.is_hosted and not to.host else ():
                     self._reconciler.avoid_until_started(replica.actor)
                 if not (to.host or is_promotion):
                     await self._reconciler.relocate_dedicated_actor(entry, actor, source, node)
@@ -158,7 +161,7 @@ class DatabaseMover:
             for name in names:
                 entry = self._databases.find_active_database(name)
                 if entry and self._may_move_in_batch(entry, source) and (host := await choose_host(entry)):
-                    reservations.enter_context(self._databases.awake_databases.reserve_host_actor_slot(host))
+                    reservations.enter_context(self._databases.awake_databases.reserve_slot(host))
                     capacities.enter_context(self._hosts[host].expect_unopened_primary())
                     chosen[name] = entry, host
             if not source.is_down:
@@ -184,7 +187,7 @@ class DatabaseMover:
                     moved = await self._databases.commit_hosts([moves[one] for one in actors])
                 reservations.close()
                 await self._reconciler.reconcile_moved_primaries(moved, source.name)
-            targets = [self._hosts[one] for one in sorted({one.primary_host_actor for one in moved})]
+            targets = [self._hosts[one] for one in sorted({one.primary_process for one in moved})]
             await asyncio.gather(*(one.refresh_load_report() for one in targets))
             return moved
 
@@ -216,7 +219,7 @@ class DatabaseMover:
         }
 
     def _may_move_in_batch(self, entry: DatabaseEntry, source: HostSupervisor) -> bool:
-        return entry.primary_host_actor == source.name and self._reconciler.has_only_hosted_primary(entry)
+        return entry.primary_process == source.name and self._reconciler.has_only_hosted_primary(entry)
 
     async def move_guests(self, host: HostSupervisor, node: str = "") -> None:
         """Empty a host that is about to stop, the busiest guest first. Then raise the first `Error`, if any."""
@@ -274,7 +277,7 @@ class DatabaseMover:
 
     def _primary(self, entry: DatabaseEntry, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS) -> Primary:
         actor = primary_actor_name(entry.name)
-        return self._cluster.actor_proxy(Primary, actor, host=entry.primary_host_actor, seconds=seconds)
+        return self._cluster.actor_proxy(Primary, actor, process=entry.primary_process, seconds=seconds)
 
     async def _prepare_node(self, entry: DatabaseEntry, node: str, urgency: Urgency) -> None:
         """Return once a primary on `node` would find a quorum and the database's file."""
@@ -330,11 +333,10 @@ class DatabaseMover:
         )
 
     async def _wait_until_serving(self, entry: DatabaseEntry, actor: str) -> None:
-        host = entry.hosts_by_actor.get(actor, "")
         is_primary = actor == primary_actor_name(entry.name)
-        seconds = limits.ACTOR_CALL_TIMEOUT_SECONDS if host else limits.ACTOR_START_TIMEOUT_SECONDS
-        moved = self._cluster.actor_proxy(Primary, actor, host=host, seconds=seconds)
-        if is_primary or not host:
+        seconds = limits.ACTOR_CALL_TIMEOUT_SECONDS if entry.is_hosted else limits.ACTOR_START_TIMEOUT_SECONDS
+        moved = self._cluster.actor_proxy(Primary, actor, process=entry.process_of(actor), seconds=seconds)
+        if is_primary or not entry.is_hosted:
             await moved.wait_until_started()
         if is_primary and (trouble := await moved.trouble()):
             raise Unreachable(actor, f"after its move, it {trouble}")

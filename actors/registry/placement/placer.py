@@ -166,7 +166,7 @@ class Placer:
         return has_moved
 
     def _misplaced_actor(self, entry: DatabaseEntry, nodes: Sequence[Node]) -> str:
-        for actor in () if entry.moving_to else entry.host_actor_by_primary_or_replica:
+        for actor in () if entry.moving_to else entry.processes_by_actor:
             node = self._locations.live_node_of(actor)
             if (
                 node in nodes  # on any other node, a failover or a drain may be under way
@@ -184,7 +184,7 @@ class Placer:
             return
         if not host:
             # The delay stays, because Ray may start the next process elsewhere than intended.
-            if not entry.primary_host_actor:
+            if not entry.is_hosted:
                 await self.move_dedicated_actor(entry, actor, nodes, Urgency.OPTIONAL)
         elif self._hosts.has_room_in(host) and await self._mover.move(
             entry, actor, Destination(host), Urgency.OPTIONAL

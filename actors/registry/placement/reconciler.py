@@ -36,7 +36,7 @@ from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.config import Config
 from raylite.protocol.errors import Error, Overloaded, Unreachable
-from raylite.protocol.hosting import PlacementMode
+from raylite.protocol.hosting import PlacementMode, is_host
 from raylite.protocol.rebuilt import UNREAD_RECOVERY_POINT
 from raylite.protocol.system import PrimaryConfig, database_of_actor, primary_actor_name, replica_actor_name
 from raylite.runtime.platform import log
@@ -51,7 +51,7 @@ class TrackedDatabaseActor:
     """A record of a primary or replica that may be running. An empty `database_id` means that it must stop."""
 
     actor_name: str
-    host_actor_name: str
+    process: str
     database_id: str
     is_started: bool = False
     limits_version: int = 0
@@ -133,14 +133,12 @@ class DatabaseActorReconciler:
         await self._host_pool.adopt_existing_hosts()  # each host gets a complete list
         for name, entry in self._awake.entries_by_name.items():
             self._tracked_actors[name] = [
-                TrackedDatabaseActor(actor, host, entry.database_id, bool(host) or is_running(actor))
-                for actor, host in entry.host_actor_by_primary_or_replica.items()
+                TrackedDatabaseActor(
+                    actor, process, entry.database_id, entry.is_hosted or is_running(process)
+                )
+                for actor, process in entry.processes_by_actor.items()
             ]
-            if (
-                not entry.primary_host_actor
-                or entry.limits.version
-                or _regions_missing_always_on_replica(entry)
-            ):
+            if not entry.is_hosted or entry.limits.version or _regions_missing_always_on_replica(entry):
                 self.schedule_reconcile(name)
 
     def stop_unless_wanted(self, running: Iterable[str]) -> None:
@@ -176,10 +174,7 @@ class DatabaseActorReconciler:
         A new registry sends each host actor the complete list of primaries and replicas to run. Until it is
         applied, that list may still restart the primary. The result is True for a primary with its own process.
         """
-        return (
-            not entry.primary_host_actor
-            or self._host_pool[entry.primary_host_actor].has_applied_full_assignments
-        )
+        return not entry.is_hosted or self._host_pool[entry.primary_process].has_applied_full_assignments
 
     def is_lost(self, process: str) -> bool:
         """Return whether the node of a host or dedicated actor is silent, so that a call would only time out."""
@@ -199,9 +194,9 @@ class DatabaseActorReconciler:
         """Record dedicated actors that may be running. The next `reconcile` stops those that should not."""
         instances = self._tracked_actors.setdefault(name, [])
         known = {
-            instance.actor_name for instance in instances if not instance.host_actor_name
+            instance.actor_name for instance in instances if not is_host(instance.process)
         } | self._abandoned.pending.keys()
-        instances += [TrackedDatabaseActor(actor, "", "") for actor in actors if actor not in known]
+        instances += [TrackedDatabaseActor(actor, actor, "") for actor in actors if actor not in known]
 
     def restart_database_actors(self, name: str) -> None:
         """Restart a database's primary and replicas in the background, if the catalogue still has them."""
@@ -215,13 +210,13 @@ class DatabaseActorReconciler:
         for instance in [one for one in instances if one.actor_name == primary_actor_name(name)]:
             instance.database_id = ""
             await self._stop_actor(instance, gracefully=True)
-            if not instance.host_actor_name:  # a host's next complete list could start its guest again
+            if not is_host(instance.process):  # a host's next complete list could start its guest again
                 instances.remove(instance)
 
     def abandon_dedicated_actors(self, name: str) -> None:
         """Kill the dedicated actors of a database that has failed over. That needs Ray's head, so nothing waits."""
         instances = self._tracked_actors.get(name, [])
-        for instance in [one for one in instances if not one.host_actor_name]:
+        for instance in [one for one in instances if not is_host(one.process)]:
             instances.remove(instance)
             self._supervision.forget(instance.actor_name)
             self._abandoned.add(instance.actor_name)
@@ -229,7 +224,7 @@ class DatabaseActorReconciler:
     async def _kill_abandoned_actor(self, actor: str) -> None:
         """Stop the actor first. A replica that cannot be killed yet would keep its file and its clients."""
         await self._databases.catalogue.check_lease()
-        await self._stop_actor(TrackedDatabaseActor(actor, "", ""), gracefully=True)
+        await self._stop_actor(TrackedDatabaseActor(actor, actor, ""), gracefully=True)
         self.schedule_reconcile(database_of_actor(actor))
 
     async def start_standby_primary(self, entry: DatabaseEntry, node: str) -> None:
@@ -239,7 +234,9 @@ class DatabaseActorReconciler:
         catalogue has recorded the move, and otherwise stops it.
         """
         await self.reconcile(entry.name, replicas=False)  # an earlier standby must be gone
-        instance = TrackedDatabaseActor(primary_actor_name(entry.name), "", entry.database_id)
+        instance = TrackedDatabaseActor(
+            primary_actor_name(entry.name), primary_actor_name(entry.name), entry.database_id
+        )
         if entry.name in map(database_of_actor, self._abandoned.pending):
             raise Unreachable(instance.actor_name, "the previous processes have not been stopped yet")
         self._tracked_actors.setdefault(entry.name, []).append(instance)
@@ -249,7 +246,7 @@ class DatabaseActorReconciler:
         standby = self._cluster.actor_proxy(
             Primary, instance.actor_name, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
         )
-        await self._locations.unless_lost(entry.primary_host_actor, standby.status())
+        await self._locations.unless_lost(entry.primary_process, standby.status())
 
     def avoid_until_started(self, replica: str) -> None:
         """Have clients read elsewhere until a dedicated replica's next process has started."""
@@ -262,7 +259,7 @@ class DatabaseActorReconciler:
         """
         is_primary = actor == primary_actor_name(entry.name)
         try:
-            await self._stop_actor(TrackedDatabaseActor(actor, "", ""), gracefully=is_primary)
+            await self._stop_actor(TrackedDatabaseActor(actor, actor, ""), gracefully=is_primary)
             if not is_primary:
                 self.avoid_until_started(actor)
             await self._start_process(entry, actor, self._wish(entry, actor, node=node, avoid=avoid))
@@ -328,8 +325,9 @@ class DatabaseActorReconciler:
             except Overloaded:
                 if not (is_displaced and await self._locations.is_head_up()):
                     raise
-        with self._awake.reserve_host_actor_slot(host):
-            yield entry.with_host_actor_assignments({actor: host} if host else {})
+        entry = entry.with_host_actor_assignments({actor: host} if host else {})
+        with self._awake.reserve_slot(entry.primary_process):
+            yield entry
         if is_displaced and host and mode is PlacementMode.AUTO:
             self._locations.displaced[entry.name] = 0.0
 
@@ -349,7 +347,7 @@ class DatabaseActorReconciler:
             return False
         return (
             await self._databases.catalogue.count_databases() <= slots
-            and self._awake.used_and_reserved_slot_count("") < slots
+            and self._awake.dedicated_slot_count < slots
         )
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
@@ -394,7 +392,7 @@ class DatabaseActorReconciler:
         )
         by_host: dict[str, list[PrimaryConfig]] = {}
         for entry in entries:
-            by_host.setdefault(entry.primary_host_actor, []).append(primary_config(entry))
+            by_host.setdefault(entry.primary_process, []).append(primary_config(entry))
         await asyncio.gather(
             *(
                 self._host_pool[host].send_actor_assignments(tuple(configs), is_awaited=False)
@@ -402,7 +400,7 @@ class DatabaseActorReconciler:
             )
         )
         for entry in entries:
-            actor, host = primary_actor_name(entry.name), entry.primary_host_actor
+            actor, host = primary_actor_name(entry.name), entry.primary_process
             # The old primary may still serve. If it lacks the limits, sending them to the new one fences it.
             old = self.find_tracked_primary_actor(entry.name)
             limits_version = old.limits_version if old else entry.limits.version
@@ -416,9 +414,9 @@ class DatabaseActorReconciler:
         """Return whether a database's primary runs in a host, and no other actor of the database may be running."""
         tracked = self._tracked_actors.get(entry.name, ())
         return len(entry.hosts_by_actor) == len(tracked) == 1 and (
-            tracked[0].host_actor_name,
+            tracked[0].process,
             tracked[0].database_id,
-        ) == (entry.primary_host_actor, entry.database_id)
+        ) == (entry.primary_process, entry.database_id)
 
     async def start_hosted_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
         """Start a database's replica in a host of `region`, unless it must wait. Return the catalogue entry."""
@@ -427,7 +425,7 @@ class DatabaseActorReconciler:
         if await self._host_pool.choose_region(wish) != region:
             return entry
         host = await self._host_pool.choose_host(actor, wish)
-        with self._awake.reserve_host_actor_slot(host):
+        with self._awake.reserve_slot(host):
             if await self._is_primary_opening_beside(entry, host):
                 return entry
             entry = await self._databases.commit_entry(
@@ -448,7 +446,7 @@ class DatabaseActorReconciler:
             trouble = await self._cluster.actor_proxy(
                 Primary,
                 primary_actor_name(entry.name),
-                host=entry.primary_host_actor,
+                process=entry.primary_process,
                 seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS,
             ).trouble()
             return trouble is not None
@@ -463,43 +461,48 @@ class DatabaseActorReconciler:
         """Send a database's limits to its primary, unless the primary is known to have them."""
         primary = self.find_tracked_primary_actor(entry.name)
         if primary is not None and primary.is_started and primary.limits_version != entry.limits.version:
-            if self._locations.is_lost(primary.host_actor_name or primary.actor_name):
+            if self._locations.is_lost(primary.process):
                 raise Unreachable(primary.actor_name, "its node is lost")  # the failover needs the lock
-            host = primary.host_actor_name
             # A host first waits for the lease of an earlier primary.
-            seconds = limits.ACTOR_CALL_TIMEOUT_SECONDS if host else limits.LIVENESS_CHECK_TIMEOUT_SECONDS
-            proxy = self._cluster.actor_proxy(Primary, primary.actor_name, host=host, seconds=seconds)
+            seconds = (
+                limits.ACTOR_CALL_TIMEOUT_SECONDS
+                if entry.is_hosted
+                else limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+            )
+            proxy = self._cluster.actor_proxy(
+                Primary, primary.actor_name, process=primary.process, seconds=seconds
+            )
             await self._locations.unless_lost(
-                host or primary.actor_name, proxy.set_limits(entry.database_id, entry.limits)
+                primary.process, proxy.set_limits(entry.database_id, entry.limits)
             )
             primary.limits_version = entry.limits.version
 
     async def _reconcile_replicas(self, entry: DatabaseEntry) -> None:
         await self._stop_unwanted_actors(entry.name)
-        for actor in entry.host_actor_by_primary_or_replica:
+        for actor in entry.processes_by_actor:
             await self._start_actor(entry, actor)
         for region in _regions_missing_always_on_replica(entry):
             entry = await self.start_hosted_replica(entry, region)
 
     async def _start_actor(self, entry: DatabaseEntry, actor: str) -> None:
-        host_actor_name = entry.hosts_by_actor.get(actor, "")
+        process = entry.process_of(actor)
         instances = self._tracked_actors.setdefault(entry.name, [])
         instance = next(
-            (one for one in instances if (one.actor_name, one.host_actor_name) == (actor, host_actor_name)),
+            (one for one in instances if (one.actor_name, one.process) == (actor, process)),
             None,
         )
         if instance is None:
             instances.append(
                 instance := TrackedDatabaseActor(
-                    actor, host_actor_name, entry.database_id, limits_version=entry.limits.version
+                    actor, process, entry.database_id, limits_version=entry.limits.version
                 )
             )
-        if not host_actor_name:
+        if not entry.is_hosted:
             instance.is_started = instance.is_started or await self._start_dedicated_actor(entry, actor)
             if instance.is_started and actor not in self._supervision.supervisors:
                 Supervisor(actor, self._supervision, self._restart_dedicated_actor)
         elif not instance.is_started:
-            await self._host_pool[host_actor_name].send_actor_assignments(
+            await self._host_pool[process].send_actor_assignments(
                 start=(primary_or_replica_config(entry, actor),)
             )
             instance.is_started = True
@@ -553,15 +556,13 @@ class DatabaseActorReconciler:
         async with self._databases.lock_database_name(name):
             entry = self._databases.find_active_database(name)
             instances = self._tracked_actors.get(name, [])
-            old = next(
-                (one for one in instances if (one.actor_name, one.host_actor_name) == (actor, "")), None
-            )
+            old = next((one for one in instances if (one.actor_name, one.process) == (actor, actor)), None)
             # Meanwhile the database may have hibernated or moved, or a move may have restarted the actor.
             # A later actor of this name has its own supervisor. The pid would not show it before it has a process.
             if (
                 supervisor.has_ended.is_set()
                 or not (entry and old and old.is_started and old.database_id == entry.database_id)
-                or entry.host_actor_by_primary_or_replica.get(actor) != ""
+                or entry.processes_by_actor.get(actor) != actor
                 or await self._is_postponed(actor)
                 or (await self._cluster.actor_process_state(actor)).pid != failure.process_state.pid
             ):
@@ -577,20 +578,17 @@ class DatabaseActorReconciler:
         entry = self._awake.entries_by_name.get(name)
         instances = self._tracked_actors.get(name, [])
         wanted = (
-            {
-                (actor, host, entry.database_id)
-                for actor, host in entry.host_actor_by_primary_or_replica.items()
-            }
+            {(actor, host, entry.database_id) for actor, host in entry.processes_by_actor.items()}
             if entry
             else set()
         )
         for instance in [*instances]:
             if (
                 only in ("", instance.actor_name)
-                and (instance.actor_name, instance.host_actor_name, instance.database_id) not in wanted
+                and (instance.actor_name, instance.process, instance.database_id) not in wanted
             ):
                 # If this registry died before the kill, the next one would keep a stopped primary that it still wants.
-                is_final = entry is None or bool(entry.primary_host_actor)
+                is_final = entry is None or entry.is_hosted
                 instance.database_id = ""
                 await self._stop_actor(
                     instance, gracefully=is_final and instance.actor_name == primary_actor_name(name)
@@ -600,8 +598,8 @@ class DatabaseActorReconciler:
             self._tracked_actors.pop(name, None)
 
     async def _stop_actor(self, instance: TrackedDatabaseActor, *, gracefully: bool) -> None:
-        if instance.host_actor_name:
-            await self._host_pool.close_guest(instance.actor_name, instance.host_actor_name)
+        if is_host(instance.process):
+            await self._host_pool.close_guest(instance.actor_name, instance.process)
             return
         self._start_queue.remove(instance.actor_name)
         is_lost = self._locations.is_lost(instance.actor_name)

@@ -53,16 +53,14 @@ class MembershipRepair:
         """
         recorded = member_follower_names(entry.members)
         # Followers ask about every idle guest.
-        if entry.is_hibernating or (entry.primary_host_actor and follower in recorded):
+        if entry.is_hibernating or (entry.is_hosted and follower in recorded):
             return bool(recorded) and follower not in recorded
         actor = primary_actor_name(entry.name)
         primary = self._cluster.actor_proxy(
-            Primary, actor, host=entry.primary_host_actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+            Primary, actor, process=entry.primary_process, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
         )
         members = (
-            await primary.current_follower_names()
-            if entry.primary_host_actor
-            else (await primary.status()).members
+            await primary.current_follower_names() if entry.is_hosted else (await primary.status()).members
         )
         return bool(members) and follower not in members
 

@@ -404,7 +404,7 @@ class FollowerReconciler:
         failure: Error | None = None
         try:
             yield self._cluster.actor_proxy(
-                Primary, primary_actor_name(entry.name), host=woken.primary_host_actor, seconds=seconds
+                Primary, primary_actor_name(entry.name), process=woken.primary_process, seconds=seconds
             )
         except Error as error:
             failure = error

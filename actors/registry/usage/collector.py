@@ -87,7 +87,7 @@ class UsageCollector:
             actor
             for entry in entries
             if database_ids is None or entry.database_id in database_ids
-            for actor in entry.host_actor_by_primary_or_replica
+            for actor in entry.processes_by_actor.values()
         ]
         actors = (*self._host_names(), *dedicated)
         return [*compress(actors, await asyncio.gather(*(self._collect_from(one, errors) for one in actors)))]

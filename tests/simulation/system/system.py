@@ -72,7 +72,7 @@ from raylite.runtime.platform import machine
 from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.runtime.ports.peers import PeerActorClient
 from raylite.runtime.ports.registry import LookUp
-from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON, make_actor_proxy, route_calls_through_host
+from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON, make_actor_proxy, route_calls_through_process
 from raylite.runtime.stream.codec import WireMessage, decode_wire_message, encode_wire_message
 
 T = TypeVar("T")
@@ -634,8 +634,10 @@ class SimulatedCluster:
     def __init__(self, system: System) -> None:
         self._system = system
 
-    def actor_proxy(self, kind, name, *, host="", seconds=limits.ACTOR_CALL_TIMEOUT_SECONDS):
-        return make_actor_proxy(kind, route_calls_through_host(self.call_process, host), name, seconds)
+    def actor_proxy(self, kind, name, *, process=None, seconds=limits.ACTOR_CALL_TIMEOUT_SECONDS):
+        return make_actor_proxy(
+            kind, route_calls_through_process(self.call_process, process or name), name, seconds
+        )
 
     async def call_process(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS

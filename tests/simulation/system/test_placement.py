@@ -41,7 +41,7 @@ from raylite.runtime.ports.registry import (
     FindFormerMemberships,
     GetOrCreateDatabase,
     GetOverview,
-    LocateHosts,
+    LocateProcesses,
     LookUp,
     ReportMissingPrimary,
     ReportSilentPrimaries,
@@ -61,7 +61,7 @@ def test_databases_beyond_the_dedicated_slots_run_in_a_host():
         await insert(await created(driver, "b", "auto"), 1)
         await created(driver, "pinned", placement="dedicated")
         assert list(guests(system)) == ["primary:b"]
-        assert (await ask(driver, LocateHosts(("primary:b",))))[0] == "host:enam:0"
+        assert (await ask(driver, LocateProcesses(("primary:b",))))[0] == "host:enam:0"
         found = await ask(driver, GetOverview())
         assert (
             found.hosted_database_count,
@@ -187,7 +187,7 @@ def test_stuck_guest_is_pinned_and_its_neighbours_leave_before_the_host_is_repla
         actor = system.actors["host:enam:0"]
         actor.service.guest_supervisor.guest_names_stuck_stopping["primary:stuck"] = None
         await until(lambda: system.actors.get("host:enam:0") is not actor)
-        assert (await ask(driver, LocateHosts(("primary:neighbour",))))[0] == "host:enam:1"
+        assert (await ask(driver, LocateProcesses(("primary:neighbour",))))[0] == "host:enam:1"
         assert (await ask(driver, LookUp("stuck"))).placement_mode == "dedicated"
         assert dedicated(system) == ["primary:stuck"]
         await insert(neighbour, 1)
@@ -376,9 +376,9 @@ def test_database_wakes_on_the_node_that_has_its_file():
         await until(lambda: len(hosts(system)) == 2)
         await asyncio.sleep(3)
         await created(driver, "c")
-        assert (await ask(driver, LocateHosts(("primary:c",))))[0] == "host:enam:1"
+        assert (await ask(driver, LocateProcesses(("primary:c",))))[0] == "host:enam:1"
         await until(lambda: not guests(system))
-        assert (await ask(driver, Wake("c"))).primary_host_actor == "host:enam:1"
+        assert (await ask(driver, Wake("c"))).primary_process == "host:enam:1"
 
     used(use, config=Config(placement="shared", hosts_per_node=1), rest_seconds=5.0)
 

@@ -70,7 +70,7 @@ def test_fork_of_an_isolated_database_is_isolated_by_default(asked, given):
     async def case(one):
         await one.programs["enam"].start(one.tenants[0].handles["enam"].fork("copy", placement=asked))
         entry = await ask(one, LookUp("copy"))
-        assert (entry.placement_mode, bool(entry.primary_host_actor)) == (given, given == "shared")
+        assert (entry.placement_mode, entry.is_hosted) == (given, given == "shared")
 
     run(case, [isolated()], world.ISOLATED)
 
@@ -147,7 +147,7 @@ def test_namesake_of_a_database_that_woke_during_an_outage_is_not_promoted():
         for name in (*(f"other-{number}" for number in range(6)), "shop"):  # more than may be dedicated
             await create(name)
         for _ in range(60):
-            assert (await ask(one, Wake("shop"))).primary_host_actor
+            assert (await ask(one, Wake("shop"))).is_hosted
             await asyncio.sleep(1)
 
     run(case, [], world.SETTINGS, config=Config(dedicated_per_node=1), rest_seconds=600)

@@ -429,7 +429,7 @@ class Stranded:
         others = {registry, system.actors[ROUTING_ACTOR_NAME].node.name} - {old.node.name}
         system.network.cut(side, sorted(others))
         await asyncio.sleep(10 if is_lost else 45)
-        new = system.service((await self.call(LookUp(self.name))).primary_host_actor)
+        new = system.service((await self.call(LookUp(self.name))).primary_process)
         assert new.name != old.name
         self.new_guests = new.guest_supervisor
         assert primary_actor_name(self.name) in self.new_guests.unopened
@@ -440,7 +440,7 @@ class Stranded:
         send = reconciler._send_limits
 
         async def send_elsewhere(entry):
-            if (entry.name, entry.primary_host_actor) == (self.name, host):
+            if (entry.name, entry.primary_process) == (self.name, host):
                 raise Unreachable(host, "it is cut off")
             await send(entry)
 

@@ -54,9 +54,9 @@ class World(LocalSurroundings):
         self.lookups: list[str] = []
         self.started: list[ActorService] = []
         hosts = PeerActorClient(cast("Any", None))
-        self.cached_host_of_actor, self.cache_host_of_actor = (
-            hosts.cached_host_of_actor,
-            hosts.cache_host_of_actor,
+        self.cached_process_of, self.cache_process_of = (
+            hosts.cached_process_of,
+            hosts.cache_process_of,
         )
         self.round_trips = RoundTripSamples(lambda: None)
         self.client = ConnectionPool(SETTINGS, "enam", cast("Any", self), self.round_trips)
@@ -67,7 +67,7 @@ class World(LocalSurroundings):
         return await super().endpoint(actor)
 
     def guest(self, name: str) -> Echo:
-        self.cache_host_of_actor(name, HOST)
+        self.cache_process_of(name, HOST)
         return Echo(name, self, self.first_host)
 
 

@@ -139,7 +139,7 @@ def test_move_ends_only_the_exchanges_with_that_guest(monkeypatch):
     async def use(world):
         waiting, neighbour = await send(world, A, "silence"), await send(world, B, "silence")
         unsent = world.client.borrow_blocking_socket(A)
-        world.cache_host_of_actor(A, "host:enam:1")
+        world.cache_process_of(A, "host:enam:1")
         world.client.drop_if_silent(A)
         with pytest.raises(NoReply):
             await receive(waiting)

@@ -245,7 +245,7 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
                 with pytest.raises(Unreachable):
                     await (await world.client.acquire("primary:a", 3600)).call(query())
             assert world.lookups == [HOST]
-            world.cache_host_of_actor("primary:a", "")  # as the refreshed route does
+            world.cache_process_of("primary:a", "primary:a")  # as the refreshed route does
             await leave(dedicated)
             await leave(Echo("primary:a", world, world.first_host))  # no route names the host
             assert not world.client._blocking_pools

@@ -43,7 +43,9 @@ def test_new_round_trip_ranks_again_only_the_routes_with_replicas():
 )
 def test_sql_of_an_isolated_database_does_not_run_in_the_client(own, default, is_forbidden):
     shop = record("shop")
-    shop.route = RouteEntry("shop", "shop", ActorPlacement("primary:shop", "enam"), (), placement_mode=own)
+    shop.route = RouteEntry(
+        "shop", "shop", ActorPlacement("primary:shop", "enam", "primary:shop"), (), placement_mode=own
+    )
     table = SimpleNamespace(
         route_change_listeners=[],
         route_records_by_name={"shop": shop},

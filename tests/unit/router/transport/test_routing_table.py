@@ -32,7 +32,7 @@ async def using(world: World, *names: str) -> None:
 
 def host_of(world: World, name: str) -> str | None:
     route = world.runtime.routing_table_watcher.cached_route(name)
-    return route and route.primary.host_actor
+    return route and route.primary.process
 
 
 def test_first_query_needs_no_lookup_after_open_and_one_shared_lookup_without() -> None:
@@ -138,9 +138,7 @@ def test_stale_table_does_not_overwrite_a_route_from_the_registry() -> None:
         await world.add(database("shop"))
         world.catalogue["shop"] = database("shop", OTHER_HOST)
         for _ in range(100):
-            assert (
-                await world.runtime.routing_table_watcher.get_route("shop")
-            ).primary.host_actor == OTHER_HOST
+            assert (await world.runtime.routing_table_watcher.get_route("shop")).primary.process == OTHER_HOST
             await asyncio.sleep(0.05)
         assert (world.calls["wake"], world.calls["look_up"]) == (1, 1)
         del world.catalogue["shop"]
