@@ -15,6 +15,8 @@ from raylite.protocol.health import Trouble
 from raylite.protocol.system import PrimaryConfig, ReplicaConfig, primary_actor_name, replica_actor_name
 
 HOST_ACTOR_NAME_PREFIX = "host:"
+PROCESS_NAME_PREFIXES = ("primary:", "replica:", HOST_ACTOR_NAME_PREFIX)
+"""How the names of the processes that run databases begin."""
 ASSIGNMENT_VERSION_COUNTER_BITS = 32
 """The number of low bits of `HostActorAssignments.version` that count messages.
 

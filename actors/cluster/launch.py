@@ -30,15 +30,14 @@ from raylite.actors.cluster.survey import scan_disks_and_start_followers
 from raylite.actors.startup.configs import (
     registry_primary_config,
     relative_follower_directory,
-    replica_config,
 )
 from raylite.policies.placement.actors import Wish, control_wish
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
+from raylite.protocol.catalogue import RoutingTable
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.gateways import GatewayOptions
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.protocol.hosting import PROCESS_NAME_PREFIXES, PrimaryOrReplicaConfig
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.system import (
@@ -50,8 +49,6 @@ from raylite.protocol.system import (
     PrimaryConfig,
     RegistryStartArguments,
     Settings,
-    primary_actor_name,
-    replica_actor_name,
 )
 from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
 from raylite.runtime.ports.rpc import (
@@ -85,37 +82,27 @@ class RayCluster:
             kind, route_calls_through_process(self._call_actor, process or name), name, seconds
         )
 
-    async def start_host(self, name: str, wish: Wish) -> None:
-        from raylite.actors.host.host import Host
+    async def start_process(self, name: str, wish: Wish, guest: PrimaryOrReplicaConfig | None = None) -> None:
+        from raylite.actors.startup.processes import process_class_and_arguments
 
-        options = await run_head_request(actor_placement_options, wish)
-        await self._start_actor(Host, name, options, name, wish.region)
+        options = await run_head_request(actor_placement_options, wish, name)
+        environment = RayActorEnvironment(self._call_actor)
+        kind, arguments = process_class_and_arguments(name, wish.region, guest, self._settings, environment)
+        await self._start_actor(kind, name, options, *arguments)
+
+    async def process_names(self) -> Sequence[str]:
+        names = await run_head_request(running_or_restarting_actor_names, "")
+        return [name for name in names if name.startswith(PROCESS_NAME_PREFIXES)]
 
     async def start_standby(self, config: PrimaryConfig, rebuilt: RecoveryPoint | None, node: str) -> None:
         from raylite.actors.registry.standby import Standby
 
-        await self._start_actor(
-            Standby, STANDBY_ACTOR_NAME, options_pinned_to_node(node), config, rebuilt, self
-        )
-
-    async def start_primary(self, config: PrimaryConfig, wish: Wish) -> None:
-        from raylite.actors.primary.primary import Primary
-
-        name = primary_actor_name(config.database)
-        options = await run_head_request(actor_placement_options, wish, name)
-        await self._start_actor(Primary, name, options, config)
-
-    async def start_replica(self, entry: DatabaseEntry, wish: Wish) -> None:
-        from raylite.actors.replica.replica import Replica
-
-        name = replica_actor_name(entry.name, wish.region)
-        options = await run_head_request(actor_placement_options, wish, name)
-        await self._start_actor(Replica, name, options, replica_config(entry, wish.region))
+        arguments = config, rebuilt, self, self._settings, RayActorEnvironment(self._call_actor)
+        await self._start_actor(Standby, STANDBY_ACTOR_NAME, options_pinned_to_node(node), *arguments)
 
     async def _start_actor(
         self, service: type, name: str, options: dict[str, Any], *arguments: object
     ) -> None:
-        arguments = *arguments, self._settings, RayActorEnvironment(self._call_actor)
         await run_head_request(partial(_start_version_checking_actor, service, name, options, *arguments))
 
     async def start_followers(self, sites: Sequence[FollowerLocation]) -> None:
@@ -128,16 +115,6 @@ class RayCluster:
     async def kill_actor(self, actor: str) -> None:
         """Kill the named actor, and cancel its automatic restart."""
         await run_head_request(kill_actor_by_name, actor)
-
-    async def host_names(self) -> Sequence[str]:
-        return await run_head_request(running_or_restarting_actor_names, HOST_ACTOR_NAME_PREFIX)
-
-    async def own_process_database_actor_names(self) -> Sequence[str]:
-        """Return the names of the primaries and replicas with their own Ray actor, running or awaiting a restart."""
-        kinds = "primary:", "replica:"
-        return [
-            name for kind in kinds for name in await run_head_request(running_or_restarting_actor_names, kind)
-        ]
 
     async def actor_process_state(self, actor: str) -> ActorProcessState:
         """Return the named actor's node and process state. A dead actor that awaits a restart counts as starting."""

@@ -19,7 +19,6 @@ from raylite.actors.host.host import Host
 from raylite.actors.local.restarts import RestartScheduler
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
-from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
 from raylite.actors.service.service import ActorService
 from raylite.actors.startup import data_format
@@ -27,18 +26,18 @@ from raylite.actors.startup.cold_location import claim_cold_storage
 from raylite.actors.startup.configs import (
     registry_primary_config,
     relative_follower_directory,
-    replica_config,
 )
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.startup.machine_check import check_local_ports_and_disk
+from raylite.actors.startup.processes import process_class_and_arguments
 from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
+from raylite.protocol.catalogue import RoutingTable
 from raylite.protocol.config import config_with_overrides
 from raylite.protocol.errors import Error, NotAllowed, Unreachable
 from raylite.protocol.gateways import GatewayOptions
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.protocol.hosting import PROCESS_NAME_PREFIXES, PrimaryOrReplicaConfig
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.regions import Regions
@@ -52,8 +51,6 @@ from raylite.protocol.system import (
     Settings,
     SystemRecord,
     follower_actor_name,
-    primary_actor_name,
-    replica_actor_name,
 )
 from raylite.runtime.platform import machine
 from raylite.runtime.ports.actors import (
@@ -242,14 +239,9 @@ class LocalSystem:
         task.add_done_callback(self._stop_tasks.discard)
 
     @property
-    def primary_and_replica_names(self) -> list[str]:
-        """The names of the running primaries and replicas, except for those inside host actors."""
-        return [name for name in self._actors_by_name if name.startswith(("primary:", "replica:"))]
-
-    @property
-    def host_actor_names(self) -> list[str]:
-        """The names of all host actors, each of which runs many primaries and replicas."""
-        return [name for name in self._actors_by_name if name.startswith(HOST_ACTOR_NAME_PREFIX)]
+    def process_names(self) -> list[str]:
+        """The names of the actors that run databases."""
+        return [name for name in self._actors_by_name if name.startswith(PROCESS_NAME_PREFIXES)]
 
     def is_actor_running(self, name: str) -> bool:
         return name in self._actors_by_name
@@ -299,8 +291,7 @@ class LocalSystem:
                 await RegistryClient(self.call_top_level_actor).perform(CollectUsage())
         for name in [
             REGISTRY_ACTOR_NAME,
-            *self.primary_and_replica_names,
-            *self.host_actor_names,
+            *self.process_names,
             ROUTING_ACTOR_NAME,
             *self._actors_by_name,
         ]:
@@ -376,39 +367,28 @@ class _LocalCluster:
             seconds,
         )
 
-    async def start_host(self, name: str, wish: Wish) -> None:
+    async def start_process(self, name: str, wish: Wish, guest: PrimaryOrReplicaConfig | None = None) -> None:
         # The hosts share half of the process's file descriptors. The rest is for the program and the other actors.
         descriptors = (
             machine.current_machine.file_descriptor_limit() // 2 // self._settings.config.hosts_per_node
         )
-        self._system.start_actor(
-            name, lambda environment: Host(name, wish.region, self._settings, environment, descriptors)
-        )
+
+        def create(environment: _LocalActorEnvironment) -> object:
+            kind, arguments = process_class_and_arguments(
+                name, wish.region, guest, self._settings, environment, descriptors
+            )
+            return kind(*arguments)
+
+        self._system.start_actor(name, create)
+
+    async def process_names(self) -> Sequence[str]:
+        return self._system.process_names
 
     async def start_standby(self, config: PrimaryConfig, rebuilt: RecoveryPoint | None, node: str) -> None:
         raise Unreachable("the standby", "a local system has no second node")
 
-    async def host_names(self) -> Sequence[str]:
-        return self._system.host_actor_names
-
-    async def start_primary(self, config: PrimaryConfig, wish: Wish) -> None:
-        self._system.start_actor(
-            primary_actor_name(config.database),
-            lambda environment: Primary(config, self._settings, environment),
-        )
-
-    async def start_replica(self, entry: DatabaseEntry, wish: Wish) -> None:
-        config = replica_config(entry, wish.region)
-        self._system.start_actor(
-            replica_actor_name(entry.name, wish.region),
-            lambda environment: Replica(config, self._settings, environment),
-        )
-
     async def kill_actor(self, actor: str) -> None:
         await self._system.stop_actor(actor)
-
-    async def own_process_database_actor_names(self) -> Sequence[str]:
-        return self._system.primary_and_replica_names
 
     async def actor_process_state(self, actor: str) -> ActorProcessState:
         return (

@@ -1,15 +1,13 @@
-"""Builds the directory paths and configurations of followers, replicas and the registry, with or without Ray."""
+"""Builds the directory paths and configurations of followers and the registry, with or without Ray."""
 
 from __future__ import annotations
 
 import os
 
-from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.quorum import Members
 from raylite.protocol.system import (
     REGISTRY_DATABASE_NAME,
     PrimaryConfig,
-    ReplicaConfig,
     parse_follower_number,
     primary_or_replica_directory,
 )
@@ -29,9 +27,3 @@ def registry_primary_config(registry_id: str, members: Members, region: str) -> 
         region,
         primary_or_replica_directory(registry_id, "primary"),
     )
-
-
-def replica_config(entry: DatabaseEntry, region: str) -> ReplicaConfig:
-    """Return the configuration for a database's replica in `region` that runs as a Ray actor of its own."""
-    directory = primary_or_replica_directory(entry.database_id, f"replica-{region}")
-    return ReplicaConfig(entry.database_id, entry.name, region, directory)

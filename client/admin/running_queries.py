@@ -8,7 +8,7 @@ from operator import attrgetter
 from raylite.client.runtime import Runtime
 from raylite.protocol import limits
 from raylite.protocol.errors import QueryNotFound
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
+from raylite.protocol.hosting import PROCESS_NAME_PREFIXES
 from raylite.protocol.operations import CancelQuery, ListQueries
 from raylite.protocol.patterns import name_matches_glob
 from raylite.protocol.status import QueryInFlight, RunningQueries
@@ -25,7 +25,7 @@ async def fetch_running_queries(call: ActorMethodCaller, pattern: str = "") -> l
             QueryServerMethods, call, one, limits.ACTOR_STATUS_TIMEOUT_SECONDS
         ).list_running_queries()
         for one in (await RegistryClient(call).perform(GetOverview())).actors
-        if is_primary_or_replica(one) or one.startswith(HOST_ACTOR_NAME_PREFIX)
+        if one.startswith(PROCESS_NAME_PREFIXES)
     ]
     answers = await asyncio.gather(*asked, return_exceptions=True)
     found = [one for answer in answers if not isinstance(answer, BaseException) for one in answer]

@@ -10,8 +10,9 @@ import msgspec
 
 from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
-from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
+from raylite.protocol.catalogue import RoutingTable
 from raylite.protocol.gateways import GatewayOptions
+from raylite.protocol.hosting import PrimaryOrReplicaConfig
 from raylite.protocol.quorum import Members
 from raylite.protocol.rebuilt import RecoveryPoint
 from raylite.protocol.system import FollowerLocation, Node, PrimaryConfig
@@ -64,29 +65,21 @@ class Cluster(Protocol):
         A primary or replica is called through its `process`.
         """
 
-    async def start_host(self, name: str, wish: Wish) -> None:
-        """Start a host actor, which runs many primaries and replicas in one process, unless it is running."""
+    async def start_process(self, name: str, wish: Wish, guest: PrimaryOrReplicaConfig | None = None) -> None:
+        """Start a process that runs databases, unless it is running.
+
+        With `guest`, the process runs only that primary or replica, and restarts with it. Otherwise it is a host, which
+        starts and restarts empty.
+        """
+
+    async def process_names(self) -> Sequence[str]:
+        """Return the names of the processes that run databases, including those that await a restart."""
 
     async def start_standby(self, config: PrimaryConfig, rebuilt: RecoveryPoint | None, node: str) -> None:
         """Start the registry's standby on `node`, unless it is running. See `Registry` for the other arguments."""
 
-    async def host_names(self) -> Sequence[str]:
-        """Return the names of all host actors, including those that await a restart."""
-
-    async def start_primary(self, config: PrimaryConfig, wish: Wish) -> None:
-        """Start a primary as a Ray actor of its own, unless it is running."""
-
-    async def start_replica(self, entry: DatabaseEntry, wish: Wish) -> None:
-        """Start a database's replica for `wish.region` as a Ray actor of its own, unless it is running."""
-
     async def kill_actor(self, actor: str) -> None:
         """Kill the named actor permanently, if it exists, and free its name."""
-
-    async def own_process_database_actor_names(self) -> Sequence[str]:
-        """Return the names of the primaries and replicas that are Ray actors of their own.
-
-        Those that await a restart are included.
-        """
 
     async def actor_process_state(self, actor: str) -> ActorProcessState:
         """Return the named actor's state in Ray."""

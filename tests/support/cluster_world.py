@@ -8,17 +8,15 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.storage_nodes import DEFAULT_JOURNAL_SCAN_SCOPE, JournalScanScope
-from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
+from raylite.protocol.catalogue import RoutingTable
 from raylite.protocol.errors import Unreachable
-from raylite.protocol.hosting import ProcessReport
+from raylite.protocol.hosting import PrimaryOrReplicaConfig, ProcessReport
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import (
     FollowerLocation,
     Node,
     PrimaryConfig,
-    primary_actor_name,
-    replica_actor_name,
 )
 from raylite.runtime.platform.progress import EventLoopHealth
 from raylite.runtime.ports.cluster import ActorProcessState, DiskScanResult
@@ -111,28 +109,19 @@ class FakeCluster:
         self.up.set()
         self.table = RoutingTable(0, {})
 
-    async def start_primary(self, config: PrimaryConfig, wish: Wish) -> None:
-        if config.database in self.failing:
-            raise Unreachable(config.database, "it cannot be started")
-        self.done.append(("primary", config.database))
-        self._start(primary_actor_name(config.database), wish)
-        if self.on_start_primary:
-            self.on_start_primary(config)
-
-    async def start_replica(self, entry: DatabaseEntry, wish: Wish) -> None:
-        actor = replica_actor_name(entry.name, wish.region)
-        self.done.append(("replica", actor))
-        self._start(actor, wish)
-
-    def _start(self, actor: str, wish: Wish) -> None:
-        self.wishes[actor] = wish
+    async def start_process(self, name: str, wish: Wish, guest: PrimaryOrReplicaConfig | None = None) -> None:
+        assert guest is not None, "this cluster has no hosts"
+        is_primary = isinstance(guest, PrimaryConfig)
+        if is_primary and guest.database in self.failing:
+            raise Unreachable(guest.database, "it cannot be started")
+        self.done.append(("primary", guest.database) if is_primary else ("replica", name))
+        self.wishes[name] = wish
         self._starting_until = asyncio.get_running_loop().time() + self.start_seconds
+        if is_primary and self.on_start_primary:
+            self.on_start_primary(guest)
 
     def actor_proxy(self, kind, name, *, process=None, seconds=0.0):
         return FakeActor(self, name)
-
-    async def host_names(self) -> Sequence[str]:
-        return ()
 
     async def kill_actor(self, actor: str) -> None:
         self.done.append(("kill", actor))
@@ -141,7 +130,7 @@ class FakeCluster:
         if self.on_kill:
             await self.on_kill(actor)
 
-    async def own_process_database_actor_names(self) -> Sequence[str]:
+    async def process_names(self) -> Sequence[str]:
         return self.named
 
     async def actor_process_state(self, actor: str) -> ActorProcessState:

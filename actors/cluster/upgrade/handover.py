@@ -162,7 +162,7 @@ class Handover:
             if name in self.before.gateways:
                 await cluster.start_gateway(node, self.before.gateways[name])
             elif name.startswith(HOST_ACTOR_NAME_PREFIX):
-                await cluster.start_host(name, host_wish(name, node))
+                await cluster.start_process(name, host_wish(name, node))
 
     async def _finish(self, settings: Settings) -> None:
         seconds = limits.ACTOR_START_TIMEOUT_SECONDS

@@ -266,12 +266,7 @@ class DrainCoordinator:
             STANDBY_ACTOR_NAME,
             *(site.follower for site in sites if site.node in nodes),
         ]
-        for listing in (
-            self._cluster.host_names,
-            self._cluster.own_process_database_actor_names,
-            self._cluster.gateway_names,
-        ):
-            names += await listing()
+        names += [*await self._cluster.process_names(), *await self._cluster.gateway_names()]
         found = {name: (await self._cluster.actor_process_state(name)).node for name in names}
         return {name: node for name, node in found.items() if node in nodes}
 

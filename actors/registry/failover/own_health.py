@@ -17,6 +17,7 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.failover import POLL_SECONDS, Candidate, NodeReport, PrimaryReport, decide_failover
 from raylite.protocol import limits
 from raylite.protocol.health import Readiness, Trouble
+from raylite.protocol.hosting import is_host
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, PrimaryConfig
 from raylite.runtime.platform import log, machine
 from raylite.runtime.platform.machine import boottime
@@ -72,7 +73,7 @@ class OwnHealth:
         own = (await self._cluster.actor_process_state(REGISTRY_ACTOR_NAME)).node
         nodes = {
             one: (await self._cluster.actor_process_state(one)).node
-            for one in await self._cluster.host_names()
+            for one in filter(is_host, await self._cluster.process_names())
         }
         hosts = [one for one, node in nodes.items() if node != own and not self._watch.has_failed(node)]
         heads = {one.id for one in await self._cluster.live_nodes() if one.head}

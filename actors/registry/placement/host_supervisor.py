@@ -239,7 +239,7 @@ class HostSupervisor(Supervisor):
     async def _supervise(self) -> None:
         if not self._was_running:
             with contextlib.suppress(Error):  # the examination of the silent host tries again
-                await self._cluster.start_host(self.name, host_wish(self.name, self.node))
+                await self._cluster.start_process(self.name, host_wish(self.name, self.node))
         self._request_assignment_sync()  # an earlier registry may have left changes unsent
         async with asyncio.TaskGroup() as group:
             group.create_task(self._run_assignment_sync())
@@ -275,7 +275,7 @@ class HostSupervisor(Supervisor):
             await self._supervision.check_lease()
             self.is_responding = False
             await self._cluster.kill_actor(self.name)
-            await self._cluster.start_host(self.name, self._wish)
+            await self._cluster.start_process(self.name, self._wish)
 
     @property
     def _wish(self) -> Wish:
@@ -287,7 +287,7 @@ class HostSupervisor(Supervisor):
             return False
         if failure.cause is RestartCause.CRASH:  # no actor has the name
             async with self._replacement_lock:
-                await self._cluster.start_host(self.name, self._wish)
+                await self._cluster.start_process(self.name, self._wish)
         else:
             await self.replace_host()
         return True

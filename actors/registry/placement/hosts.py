@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -29,7 +29,7 @@ from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Overloaded, Unreachable
 from raylite.protocol.health import Readiness
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, HostGroup, PlacementMode
+from raylite.protocol.hosting import HostGroup, PlacementMode, is_host
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.system import (
     Node,
@@ -107,15 +107,15 @@ class HostPool:
             if self[name].max_hosted_actors or self._awake.used_and_reserved_slot_count(name)
         ]
 
-    async def locate_running_hosts(self) -> None:
-        """Ask Ray's head which host actors exist, and where."""
-        for name in await self._cluster.host_names():
+    async def locate_running_hosts(self, processes: Iterable[str]) -> None:
+        """Ask Ray's head where the hosts among these processes run."""
+        for name in filter(is_host, processes):
             self._locations.nodes[name] = await self._locations.look_up(name)
 
     async def adopt_existing_hosts(self) -> None:
         """Start to supervise each host actor that was located, or has primaries or replicas assigned to it."""
         for name, node in sorted(self._locations.nodes.items()):
-            if name.startswith(HOST_ACTOR_NAME_PREFIX):
+            if is_host(name):
                 self._supervisors[name] = HostSupervisor(
                     name, node, self._dependencies, is_running=bool(node)
                 )

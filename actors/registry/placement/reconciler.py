@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from itertools import filterfalse
 from typing import Final
 
 import msgspec
@@ -102,8 +103,8 @@ class DatabaseActorReconciler:
 
     async def adopt_running_actors(self) -> None:
         """Record and reconcile the actors left by an earlier registry, which may have died at any step."""
-        running = dict.fromkeys(await self._cluster.own_process_database_actor_names())
-        await self._host_pool.locate_running_hosts()
+        running = dict.fromkeys(await self._cluster.process_names())
+        await self._host_pool.locate_running_hosts(running)
         await self._track_wanted_actors(running.__contains__)
         self.stop_unless_wanted(running)
         self._spawn_task(self._avoid_starting_replicas(running))
@@ -123,7 +124,7 @@ class DatabaseActorReconciler:
         async def find_others() -> None:
             while True:
                 with contextlib.suppress(Error):
-                    return self.stop_unless_wanted(await self._cluster.own_process_database_actor_names())
+                    return self.stop_unless_wanted(await self._cluster.process_names())
                 await asyncio.sleep(limits.REGISTRY_MAINTENANCE_INTERVAL_SECONDS)
 
         await self._track_wanted_actors(lambda _: True)
@@ -142,7 +143,7 @@ class DatabaseActorReconciler:
                 self.schedule_reconcile(name)
 
     def stop_unless_wanted(self, running: Iterable[str]) -> None:
-        for actor in running:
+        for actor in filterfalse(is_host, running):
             self.mark_actors_possibly_running(database_of_actor(actor), (actor,))
             self.schedule_reconcile(database_of_actor(actor))
 
@@ -241,7 +242,9 @@ class DatabaseActorReconciler:
             raise Unreachable(instance.actor_name, "the previous processes have not been stopped yet")
         self._tracked_actors.setdefault(entry.name, []).append(instance)
         config = primary_config(entry, 2 * limits.ACTOR_START_TIMEOUT_SECONDS)
-        await self._cluster.start_primary(config, self._wish(entry, instance.actor_name, node=node))
+        await self._cluster.start_process(
+            instance.process, self._wish(entry, instance.actor_name, node=node), config
+        )
         instance.is_started = True
         standby = self._cluster.actor_proxy(
             Primary, instance.actor_name, seconds=limits.ACTOR_START_TIMEOUT_SECONDS
@@ -545,10 +548,9 @@ class DatabaseActorReconciler:
         return actor.startswith("replica:") and await self._locations.is_region_down(region_of_replica(actor))
 
     async def _start_process(self, entry: DatabaseEntry, actor: str, wish: Wish) -> None:
-        if actor == primary_actor_name(entry.name):
-            await self._cluster.start_primary(primary_config(entry), wish)
-        else:
-            await self._cluster.start_replica(entry, wish)
+        await self._cluster.start_process(
+            entry.process_of(actor), wish, primary_or_replica_config(entry, actor)
+        )
 
     async def _restart_dedicated_actor(self, supervisor: Supervisor, failure: ActorFailure) -> bool:
         actor = supervisor.name

@@ -27,19 +27,16 @@ from raylite.actors.cold import keys, marker
 from raylite.actors.cold.recovery import log_start_after_recovery
 from raylite.actors.follower.follower import Follower
 from raylite.actors.follower.ownership import SEGMENT_FILE_SUFFIX
-from raylite.actors.host.host import Host
-from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.registry.standby import Standby
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.registry_failure import detect_registry_failure
-from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
 from raylite.actors.startup.configs import (
     registry_primary_config,
     relative_follower_directory,
-    replica_config,
 )
+from raylite.actors.startup.processes import process_class_and_arguments
 from raylite.client.database import AsyncDatabase
 from raylite.client.handles import open_database_handle
 from raylite.client.runtime import Runtime
@@ -49,7 +46,7 @@ from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, RoutingTable
 from raylite.protocol.config import DEFAULT_CONFIG, Config
 from raylite.protocol.errors import DatabaseExists, Error, Unreachable
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, PROCESS_NAME_PREFIXES
 from raylite.protocol.jurisdictions import parse_jurisdictions
 from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.quorum import Member, Members
@@ -60,12 +57,9 @@ from raylite.protocol.system import (
     ROUTING_ACTOR_NAME,
     STANDBY_ACTOR_NAME,
     FollowerLocation,
-    PrimaryConfig,
     Settings,
     SystemRecord,
     follower_actor_name,
-    primary_actor_name,
-    replica_actor_name,
 )
 from raylite.protocol.system import Node as Named
 from raylite.runtime.platform import machine
@@ -646,17 +640,20 @@ class SimulatedCluster:
         assert process is not None, "the registry calls"
         return await self._system.call(process, actor, method, *arguments, seconds=seconds)
 
-    async def start_host(self, name, wish):
+    async def start_process(self, name, wish, guest=None):
+        def create(node, surroundings):
+            kind, arguments = process_class_and_arguments(
+                name, wish.region, guest, system.settings_on(node), surroundings, 1 << 20
+            )
+            return kind(*arguments)
+
         system = self._system
         await system.reach_head()
-        system.begin(
-            name,
-            lambda there, surroundings: Host(
-                name, wish.region, system.settings_on(there), surroundings, 1 << 20
-            ),
-            system.somewhere(wish),
-            wish.within,
-        )
+        system.begin(name, create, system.somewhere(wish), wish.within)
+
+    async def process_names(self):
+        await self._system.reach_head()
+        return [name for name in self._system.actors if name.startswith(PROCESS_NAME_PREFIXES)]
 
     async def start_standby(self, config, rebuilt, node):
         system = self._system
@@ -669,40 +666,11 @@ class SimulatedCluster:
             system.nodes[node],
         )
 
-    async def host_names(self):
-        await self._system.reach_head()
-        return [name for name in self._system.actors if name.startswith(HOST_ACTOR_NAME_PREFIX)]
-
-    async def start_primary(self, config: PrimaryConfig, wish: Wish) -> None:
-        system = self._system
-        await system.reach_head()
-        system.begin(
-            primary_actor_name(config.database),
-            lambda node, surroundings: Primary(config, system.settings_on(node), surroundings),
-            system.somewhere(wish),
-            config.allowed_regions,
-        )
-
-    async def start_replica(self, entry: DatabaseEntry, wish: Wish) -> None:
-        system = self._system
-        await system.reach_head()
-        config = replica_config(entry, wish.region)
-        system.begin(
-            replica_actor_name(entry.name, wish.region),
-            lambda node, surroundings: Replica(config, system.settings_on(node), surroundings),
-            system.somewhere(wish),
-            entry.allowed_regions,
-        )
-
     async def kill_actor(self, actor: str) -> None:
         await self._system.reach_head()
         if actor.startswith("follower:") and actor in self._system.actors:
             self._system.stopped[actor] = self._system.actors[actor]
         self._system.end(actor)
-
-    async def own_process_database_actor_names(self) -> Sequence[str]:
-        await self._system.reach_head()
-        return [name for name in self._system.actors if name.startswith(("primary:", "replica:"))]
 
     async def actor_process_state(self, actor: str) -> ActorProcessState:
         await self._system.reach_head()

@@ -141,7 +141,7 @@ def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) 
             RuntimeError("another one")
         )
         await system.stop()
-        assert not system.primary_and_replica_names
+        assert not system.process_names
 
     asyncio.run(use())
 

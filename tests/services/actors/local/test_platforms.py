@@ -57,7 +57,7 @@ def test_actor_without_a_port_says_so_and_resumes_when_one_is_free(tmp_path, pla
                 if problem in str(raised.value):
                     break
                 assert time.monotonic() < deadline, raised.value
-            (actor,) = process.in_process_backend.local_system.host_actor_names or ["primary:shop"]
+            actor = process.in_process_backend.local_system.process_names[0]
             assert problem in str(background.run(process.peers.call(actor, "status")).problems)
         db.exec("CREATE TABLE t (x)")
 

@@ -165,7 +165,7 @@ def test_new_registry_sees_an_actor_that_awaits_its_restart(ray, monkeypatch):
     monkeypatch.setattr(restarter.RayRestarterBackend, "kv_keys", staticmethod(ray.kv_keys))
     monkeypatch.setattr(ray_actors, "list_actor_names", lambda _: [])
     ray.die("primary:shop", "NODE_DIED")
-    assert asyncio.run(launch.RayCluster(None, None).own_process_database_actor_names()) == ["primary:shop"]
+    assert asyncio.run(launch.RayCluster(None, None).process_names()) == ["primary:shop"]
 
 
 def test_each_start_chooses_its_environment_and_reuses_the_class(monkeypatch):

@@ -19,6 +19,7 @@ from raylite.actors.startup.data_directory import DirectoryContents, JournalDire
 from raylite.policies.placement.actors import Wish, database_wish, host_wish
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Unreachable
+from raylite.protocol.hosting import is_host
 from raylite.protocol.limits import EXTRA_FOLLOWER_START_DELAY_SECONDS
 from raylite.protocol.quorum import Member, Members
 from raylite.protocol.regions import Regions
@@ -409,24 +410,22 @@ def test_ray_restarts_an_actor_on_its_node_or_else_on_a_held_one(monkeypatch):
     assert choices(node="w3")[0] == {"w3"}
 
 
-@pytest.mark.parametrize("kind", ["primary", "replica", "host"])
-def test_ray_gets_only_nodes_in_the_allowed_regions(monkeypatch, kind):
+@pytest.mark.parametrize("name", ["primary:shop", "replica:shop:weur", "host:weur:0:weur"])
+def test_ray_gets_only_nodes_in_the_allowed_regions(monkeypatch, name):
     cluster = Cluster(monkeypatch, [*workers(2), Node("e0", "weur"), Node("e1", "weur")])
     ray_cluster = RayCluster(SETTINGS, mock.Mock())
     monkeypatch.setattr(ray_cluster, "_start_actor", start_actor := mock.AsyncMock())
     entry = DatabaseEntry("id", "shop", FIRST_MEMBERS, "weur", (), "auto", 0, allowed_regions=("weur",))
-    start = {
-        "primary": lambda: ray_cluster.start_primary(
-            primary_or_replica_config(entry, "primary:shop"), database_wish(entry, "primary:shop")
-        ),
-        "replica": lambda: ray_cluster.start_replica(entry, database_wish(entry, "replica:shop:weur")),
-        "host": lambda: ray_cluster.start_host("host:weur:0:weur", host_wish("host:weur:0:weur")),
-    }[kind]
-    asyncio.run(start())
+    arguments = (
+        (host_wish(name),)
+        if is_host(name)
+        else (database_wish(entry, name), primary_or_replica_config(entry, name))
+    )
+    asyncio.run(ray_cluster.start_process(name, *arguments))
     assert set(re.findall(r"\b[ew]\d\b", str(start_actor.await_args.args[2]))) == {"e0", "e1"}
     cluster.lose("e0", "e1")
     with pytest.raises(Unreachable, match="must stay in weur"):
-        asyncio.run(start())
+        asyncio.run(ray_cluster.start_process(name, *arguments))
 
 
 def test_start_without_a_usable_node_names_the_label(monkeypatch):
