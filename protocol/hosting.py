@@ -130,10 +130,10 @@ class ProcessReport(msgspec.Struct, frozen=True):
 
 
 class HostedActorBookmarkChanges(msgspec.Struct, frozen=True):
-    """The bookmarks of a host actor's primaries and replicas that have changed since the caller's last poll.
+    """The bookmarks of a process's guests that have changed since the caller's last poll.
 
     The bookmark of a closed primary or replica is "". The caller passes `version` and `sender_process_id` to
-    its next poll. A version is meaningful only to the host process that `sender_process_id` identifies.
+    its next poll. A version is meaningful only to the process that `sender_process_id` identifies.
     """
 
     sender_process_id: str
@@ -142,7 +142,7 @@ class HostedActorBookmarkChanges(msgspec.Struct, frozen=True):
 
 
 class ActorNotHostedReply(msgspec.Struct, frozen=True):
-    """A host actor's response to a call that is addressed to a primary or replica which it does not run."""
+    """A process's response to a call that is addressed to a primary or replica which it does not run."""
 
 
 def registry_epoch_from_version(version: int) -> int:

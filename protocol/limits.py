@@ -795,11 +795,7 @@ MAX_DATABASES_RECONCILED_AT_ONCE = 16
 REGISTRY_MAINTENANCE_INTERVAL_SECONDS = 3.0
 """Interval at which the registry looks for new Ray nodes, and verifies that the routing actor has the routing table."""
 HEALTH_POLL_SECONDS = 2.0
-"""Approximate interval at which the routing actor polls each primary and replica."""
-HEALTH_POLL_PAUSE_PER_ACTOR_SECONDS = 0.02
-"""Time added to the routing actor's health poll interval for each polled actor, so that the polling load is bounded."""
-CONCURRENT_HEALTH_POLLS = 16
-"""Number of databases that the routing actor polls at a time, so that unresponsive ones do not delay the others."""
+"""Approximate interval at which the routing actor polls each process that runs databases."""
 MAX_COMMIT_HISTORY_SAMPLES = 32
 """Maximum number of a primary's bookmarks that the routing actor keeps to estimate the lag of replicas."""
 

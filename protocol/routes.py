@@ -25,8 +25,8 @@ class RouteChanges(msgspec.Struct, frozen=True):
         pickled_routing_policy: The pickled routing policy, b"" for the default, or None if the client has it.
         routes: Routes by database name. A database that is hibernating or deleted has None.
         health_by_actor: The health of the primaries and replicas in `routes`, by actor name.
-        unresponsive_hosts: The names of all host actors that do not respond, and of the dedicated replicas to
-            avoid. These replicas and the hosts' guests count as down, whatever `health_by_actor` says.
+        silent_processes: All processes that do not respond. Their guests are down, whatever `health_by_actor` says.
+        avoided_replicas: See `RoutingTable`. They are down too, and clients stop waiting for them.
     """
 
     subscription_id: str
@@ -34,7 +34,8 @@ class RouteChanges(msgspec.Struct, frozen=True):
     pickled_routing_policy: bytes | None = None
     routes: dict[str, RouteEntry | None] = {}
     health_by_actor: dict[str, ActorHealth] = {}
-    unresponsive_hosts: frozenset[str] = frozenset()
+    silent_processes: frozenset[str] = frozenset()
+    avoided_replicas: frozenset[str] = frozenset()
 
 
 def replicas_and_primary(route: RouteEntry) -> tuple[ActorPlacement, ...]:

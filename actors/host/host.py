@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
 from operator import itemgetter
 from typing import Final
@@ -19,11 +19,10 @@ from raylite.actors.host.uploads import flush_primaries_to_cold_storage
 from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.warm_file import check_readiness
-from raylite.actors.service.service import ActorService
+from raylite.actors.process import DatabaseProcess
 from raylite.actors.storage.disk_probe import DiskProbe
 from raylite.policies.placement import hosts
 from raylite.protocol import limits
-from raylite.protocol.features.usage import ReportId, UsageReport
 from raylite.protocol.health import Readiness, Trouble
 from raylite.protocol.hosting import (
     GUESTS_PER_MESSAGE,
@@ -49,7 +48,7 @@ _RESERVED_FILE_DESCRIPTORS: Final = 256
 """File descriptors that a host's process keeps for Ray and for connections."""
 
 
-class Host(ActorService):
+class Host(DatabaseProcess):
     """An actor that runs the primaries and replicas that the registry assigns to it, called its guests.
 
     It starts with none.
@@ -72,16 +71,16 @@ class Host(ActorService):
         self._open_capacity = max(
             1, min(settings.config.host_capacity, descriptors // FILE_DESCRIPTORS_PER_GUEST)
         )
-        self._process_context = SharedProcessResources.for_host(self)
-        self._process_context.sql_resources.connection_budget.max_databases = self._open_capacity
-        self.guest_supervisor = HostedActorSupervisor(self, self._process_context)
-        assert self._process_context.host_links is not None, "a host has links"
+        self.process_context = SharedProcessResources.for_host(self)
+        self.process_context.sql_resources.connection_budget.max_databases = self._open_capacity
+        self.guest_supervisor = HostedActorSupervisor(self, self.process_context)
+        assert self.process_context.host_links is not None, "a host has links"
         self._sleep = self.guest_supervisor.sleep
         self._max_running = hosts.max_running_guests(self._open_capacity)
         self._sleep.set_limit(self._max_running)
         self._follower_monitor = FollowerMonitor(
             self,
-            self._process_context.host_links,
+            self.process_context.host_links,
             self._running_primaries,
             self._sleep.sleepers,
             self.guest_supervisor.repair_sleeper,
@@ -91,12 +90,12 @@ class Host(ActorService):
         self._sleepers_bytes = 0  # as of the last refresh of the statuses, so that no guest counts twice
         self._disk_probe = DiskProbe(self.data_subdirectory(""))
         self._troubles: dict[Primary, Trouble] = {}
-        self._process_context.assignment_check.report_now()
+        self.process_context.assignment_check.report_now()
         self.spawn(self._follower_monitor.run())
         self.spawn(self._sleep.make_room())
         self.spawn(self.guest_supervisor.upload_check.run())
         self.spawn(self._sleep.resume_due_sleepers())
-        self.spawn(self._process_context.successor_watch.run(settings))
+        self.spawn(self.process_context.successor_watch.run(settings))
         self.spawn(self._refresh_statuses_periodically())
         self.spawn(self._release_memory_periodically())
         if not settings.simulated_region_names:
@@ -113,17 +112,13 @@ class Host(ActorService):
         """Take a page of the complete list of this host's guests. See `HostedActorSupervisor.apply_list`."""
         self.guest_supervisor.apply_list(page)
 
-    async def confirm_primaries(self, configs: Mapping[int, PrimaryConfig | None]) -> None:
-        """Take the answers to `ProcessReport.primaries_to_confirm`. None stands for a primary that has left."""
-        self.guest_supervisor.assignment_check.on_answers(configs)
-
     async def release_dormant_guests(self, version: int, actors: Sequence[str]) -> list[str]:
         """Close those of the primaries that are asleep, or unopened and uploaded, and return their names."""
         return await self.guest_supervisor.release_dormant_guests(version, actors)
 
     async def report(self, seconds: float, kept: Collection[str] = ()) -> ProcessReport:
         """Return early if the host needs its assignments, or cannot stop a guest. See `ActorService.report`."""
-        await self._process_context.assignment_check.wait_until_report_is_due(seconds)
+        await self.process_context.assignment_check.wait_until_report_is_due(seconds)
         guest_supervisor = self.guest_supervisor
         kept = frozenset(kept)
         idle, busy = self._activity.rank_idle_and_busy_guests(kept)
@@ -179,27 +174,13 @@ class Host(ActorService):
         return await check_readiness(self, self._disk_probe, config)
 
     async def poll_changed_log_positions(self, source: str, version: int) -> HostedActorBookmarkChanges:
-        """Return the log positions of hosted primaries and replicas that changed since the caller's last call.
-
-        `source` and `version` come from the response to that call.
-        """
         return self._activity.log_positions_changed_since(source, version)
 
     async def call_guest(self, actor: str, method: str, *arguments: object) -> object:
-        """Call a method of the named hosted primary or replica, as Ray would call it on a dedicated actor.
-
-        Returns `ActorNotHostedReply` if it does not run in this host actor.
-        """
         return await self.guest_supervisor.call(actor, method, *arguments)
 
     def find_guest_connections(self, actor: str) -> LocalActorConnectionContext | None:
         return self.guest_supervisor.find_connections(actor)
-
-    async def usage_reports(self, stored: ReportId) -> list[UsageReport]:
-        return self._process_context.usage_outbox.reports(stored)
-
-    async def statement_texts(self, labels: list[str]) -> dict[str, str]:
-        return self._process_context.usage_outbox.statement_texts(labels)
 
     async def status(self) -> ActorStatus:
         """Return this host actor's status, with the totals and problems of its primaries and replicas."""
@@ -272,7 +253,7 @@ class Host(ActorService):
         """
         await self.guest_supervisor.stop()
         await super().stop()
-        await self._process_context.stop()
+        await self.process_context.stop()
 
     @property
     def _capacity(self) -> int:

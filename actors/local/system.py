@@ -54,7 +54,7 @@ from raylite.protocol.system import (
 )
 from raylite.runtime.platform import machine
 from raylite.runtime.ports.actors import (
-    HostActorMethods,
+    DatabaseProcessMethods,
     PrimaryMethods,
     QueryServerMethods,
     RoutingActorMethods,
@@ -459,7 +459,7 @@ if TYPE_CHECKING:  # calls by name rely on each actor class implementing its int
     ) -> tuple[
         RegistryPort,
         PrimaryMethods,
-        HostActorMethods,
+        DatabaseProcessMethods,
         RoutingActorMethods,
         QueryServerMethods,
     ]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Collection, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -56,10 +56,10 @@ from raylite.actors.primary.startup import (
 )
 from raylite.actors.primary.status import primary_status, primary_trouble
 from raylite.actors.primary.time_travel import TimeTravel
+from raylite.actors.process import GuestService
 from raylite.actors.scheduler.cursors import CursorManager
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileMetadata
 from raylite.actors.storage.fork_clones import ForkClones
 from raylite.actors.storage.generation import DatabaseFileGeneration
@@ -84,7 +84,6 @@ from raylite.protocol.errors import Error, NoQuorum, NotPrimary, Unreachable
 from raylite.protocol.features.calls import Call
 from raylite.protocol.features.transfer import TransferRequest
 from raylite.protocol.features.undo import CommitPage, Difference, Undone
-from raylite.protocol.features.usage import ReportId, UsageReport
 from raylite.protocol.health import Trouble
 from raylite.protocol.hosting import ProcessReport
 from raylite.protocol.jurisdictions import id_suffix_of, with_id_suffix
@@ -115,7 +114,7 @@ _LIVE_QUERY_PAUSE_SECONDS: Final = 2.0
 """Idle time after which a live query or a feed's consumer is no longer expected to poll again."""
 
 
-class Primary(ActorService):
+class Primary(GuestService):
     """The leader of one database: it runs the writes in SQLite, and replicates them to followers and replicas.
 
     An instance serves one epoch (Raft term), from its start until it is fenced, is stopped or sleeps. `resumed` has the
@@ -310,14 +309,6 @@ class Primary(ActorService):
         await super().cancel_query(number)
         if self._dispatcher is not None:
             self._dispatcher.cancel(number)
-
-    async def usage_reports(self, stored: ReportId) -> list[UsageReport]:
-        """Return this process's usage after the report `stored`."""
-        return self.process_context.usage_outbox.reports(stored)
-
-    async def statement_texts(self, labels: list[str]) -> dict[str, str]:
-        """Return the SQL that this process remembers for these labels in its usage reports."""
-        return self.process_context.usage_outbox.statement_texts(labels)
 
     async def status(self) -> ActorStatus:
         uploads = self._archive.upload_state() if self._archive else None
@@ -789,10 +780,6 @@ class Primary(ActorService):
             if config and config.database_id == self.config.database_id:
                 return self._may_open.set()
             await asyncio.sleep(_CONFIRMATION_RETRY_SECONDS)
-
-    async def confirm_primaries(self, configs: Mapping[int, PrimaryConfig | None]) -> None:
-        """Take the answers to a dedicated primary's `ProcessReport.primaries_to_confirm`."""
-        self.process_context.assignment_check.on_answers(configs)
 
     def _log_timestamp_us(self) -> int:
         """Return the timestamp for new log entries, in Unix microseconds.

@@ -22,6 +22,7 @@ from raylite.actors.features.files.transfers import ExportRequestHandler, Snapsh
 from raylite.actors.features.live.watchers import LongPollServer
 from raylite.actors.features.usage.meter import UsageMeter
 from raylite.actors.hosting import SharedProcessResources
+from raylite.actors.process import GuestService
 from raylite.actors.read_transactions import ReadTransactions
 from raylite.actors.replica.database import ReplicaDatabase, VisibleLogPositionTracker
 from raylite.actors.replica.reads import PendingReads
@@ -33,7 +34,6 @@ from raylite.actors.scheduler.read_pool import PinnedRead, ReadResultWithLogPosi
 from raylite.actors.scheduler.request import ScheduledRequest
 from raylite.actors.scheduler.workers import DatabaseWorkerThreads
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.service.service import ActorService
 from raylite.actors.sqlite.execution import ExecutionResult
 from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.spool import ImportExportTempFolder
@@ -50,7 +50,6 @@ from raylite.protocol.errors import (
     Unreachable,
 )
 from raylite.protocol.features.transfer import CloseTransferRequest, ReadExportPartRequest, StartExportRequest
-from raylite.protocol.features.usage import ReportId, UsageReport
 from raylite.protocol.jurisdictions import id_suffix_of
 from raylite.protocol.query import Answer, Failure, LongPollOptions, Mode, Query
 from raylite.protocol.read_counts import InProcessReadCounts
@@ -67,7 +66,7 @@ from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection
 
 
-class Replica(ActorService):
+class Replica(GuestService):
     """A read replica of one database in one region. `_subscription` is set once its database file is open."""
 
     def __init__(
@@ -515,14 +514,6 @@ class Replica(ActorService):
         await super().cancel_query(number)
         if transactions := self._pending_reads.transactions:
             transactions.cancel_by_query_id(number)
-
-    async def usage_reports(self, stored: ReportId) -> list[UsageReport]:
-        """Return this process's usage after the report `stored`."""
-        return self.process_context.usage_outbox.reports(stored)
-
-    async def statement_texts(self, labels: list[str]) -> dict[str, str]:
-        """Return the SQL that this process remembers for these labels in its usage reports."""
-        return self.process_context.usage_outbox.statement_texts(labels)
 
     async def status(self) -> ActorStatus:
         subscription = self._subscription

@@ -145,7 +145,8 @@ class Routing:
             policy,
             routes,
             health,
-            self._health_monitor.unresponsive_host_actors | self._avoided_replicas,
+            self._health_monitor.silent_processes,
+            self._avoided_replicas,
         )
 
     async def stop(self) -> None:

@@ -25,7 +25,7 @@ async def start_replicas(runtime: Runtime, operation: StartReplicas) -> ReplicaP
     regions_by_actor = {
         one.actor: one.region
         for one in build_routing_candidates(
-            route, record.health_by_actor if record else {}, {}, table.unresponsive_hosts
+            route, record.health_by_actor if record else {}, {}, table.avoided_processes
         )
         if not one.primary and one.lag_ms is not None and Nearest().usable(one)
     }

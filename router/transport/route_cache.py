@@ -78,7 +78,7 @@ class RouteCache:
         shortest_ms_by_actor = self._round_trips_ms
         if not shortest_ms_by_actor:
             shortest_ms_by_actor.append(self.round_trip_samples.shortest_ms_by_actor())
-        copies = build_routing_candidates(entry, health, shortest_ms_by_actor[0], routing.unresponsive_hosts)
+        copies = build_routing_candidates(entry, health, shortest_ms_by_actor[0], routing.avoided_processes)
         route = DatabaseRoute.from_candidate_actors(
             entry.database_id, entry.primary.actor, copies, routing.routing_policy, self._client_region
         )
@@ -108,7 +108,7 @@ def build_routing_candidates(
     entry: RouteEntry,
     health: Mapping[str, ActorHealth],
     round_trips_ms: Mapping[str, float],
-    silent_hosts: Collection[str] = (),
+    avoided_processes: Collection[str] = (),
 ) -> tuple[Candidate, ...]:
     """Return the `Candidate` objects for a routing policy to rank: the replicas, and then the primary.
 
@@ -118,7 +118,7 @@ def build_routing_candidates(
     def candidate(one: ActorPlacement) -> Candidate:
         known = health.get(one.actor) or ActorHealth()
         measured = round_trips_ms.get(one.process, round_trips_ms.get(one.actor))
-        alive = known.alive and one.process not in silent_hosts
+        alive = known.alive and one.process not in avoided_processes
         return Candidate(one.actor, one.region, measured, known.lag_ms, alive, one == entry.primary)
 
     return tuple(candidate(one) for one in replicas_and_primary(entry))

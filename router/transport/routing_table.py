@@ -97,7 +97,7 @@ class RoutingTableWatcher:
     Attributes:
         route_records_by_name: The records by database name. Any thread may look one up.
         routing_policy: The routing policy.
-        unresponsive_hosts: The host actors and dedicated replicas that clients should avoid.
+        avoided_processes: The processes whose guests count as down.
         departure_listeners: Called with the name of a primary or replica that has moved, or whose node has failed.
         route_change_listeners: Called with a database's name after its record has changed, and with None
             after a change that affects all databases.
@@ -109,9 +109,10 @@ class RoutingTableWatcher:
         self._loop = asyncio.get_running_loop()
         self.route_records_by_name: dict[str, CachedRouteState] = {}
         self.routing_policy: RoutingPolicy = Nearest(settings.regions)
-        self.unresponsive_hosts: frozenset[str] = frozenset()
+        self.avoided_processes: frozenset[str] = frozenset()
         self.route_change_listeners: list[Callable[[str | None], None]] = []
         self.departure_listeners: list[Callable[[str], None]] = []
+        self._avoided_replicas: frozenset[str] = frozenset()
         self._pickled_policy = b""
         self._records_by_id: dict[str, CachedRouteState] = {}
         self._hibernating = BoundedStringKeyCache[RouteEntry](MAX_CACHED_ROUTES_PER_CLIENT // 10)
@@ -406,9 +407,10 @@ class RoutingTableWatcher:
         pickled = changes.pickled_routing_policy
         if pickled is not None and (pickled or self._pickled_policy):
             self._use_policy(pickled)
-        if changes.unresponsive_hosts != self.unresponsive_hosts:
-            self._notify_departures(sorted(changes.unresponsive_hosts - self.unresponsive_hosts))
-            self.unresponsive_hosts = changes.unresponsive_hosts
+        self._notify_departures(sorted(changes.avoided_replicas - self._avoided_replicas))
+        self._avoided_replicas = changes.avoided_replicas
+        if (avoided := changes.silent_processes | changes.avoided_replicas) != self.avoided_processes:
+            self.avoided_processes = avoided
             self._notify_route_change_listeners(None)
         now = self._loop.time()
         for name, route in changes.routes.items():

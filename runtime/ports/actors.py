@@ -113,18 +113,14 @@ class PrimaryMethods(CommonActorMethods, Protocol):
         """
 
 
-class HostActorMethods(CommonActorMethods, Protocol):
-    """The methods that the routing actor calls on a host actor, which runs many primaries and replicas."""
+class DatabaseProcessMethods(Protocol):
+    """The methods of a process that runs primaries and replicas, whether it has one guest or many."""
 
     async def poll_changed_log_positions(self, source: str, version: int, /) -> HostedActorBookmarkChanges:
-        """Return the log positions of the hosted primaries and replicas that changed since the last poll.
+        """Return the log positions of the guests that changed since the last poll.
 
         `source` and `version` are copied from the response to that poll.
         """
-
-
-class UsageReporter(Protocol):
-    """A host, or a dedicated primary or replica."""
 
     async def usage_reports(self, stored: ReportId, /) -> list[UsageReport]:
         """Return the process's usage after the report `stored`."""

@@ -20,7 +20,6 @@ from raylite.protocol.query import Answer, Mode, Query, Statement
 from raylite.protocol.quorum import Members
 from raylite.protocol.regions import Regions
 from raylite.protocol.routes import replicas_and_primary
-from raylite.protocol.status import ActorStatus
 from raylite.protocol.system import Settings
 from raylite.router.query.router import Router
 from raylite.runtime.ports.peers import PeerActorClient
@@ -55,7 +54,7 @@ class World:
         self.positions: dict[str, str] = {}
         self.asleep, self.down = set[str](), set[str]()
         self.calls = Counter[str]()
-        self.registry_seconds = 0.001
+        self.registry_seconds, self.reason = 0.001, "no response"
         self.routes_sent, self.version, self.kept, self.lose_response = 0, 0, b"", False
         self._told: dict[str, dict[str, str]] = {}
         self.actor_client = PeerActorClient(self.call_process)
@@ -104,7 +103,7 @@ class World:
         self.calls[method] += 1
         await asyncio.sleep(self.registry_seconds if actor == "registry" else 0.001)
         if actor in self.down:
-            raise Unreachable(actor, "no response")
+            raise Unreachable(actor, self.reason)
         if actor == "routing":
             result = await getattr(self.routing, method)(*arguments)
             if method == "watch":
@@ -113,8 +112,6 @@ class World:
                     self.lose_response = False
                     raise Unreachable(actor, "no response")
             return result
-        if method == "status":
-            return ActorStatus(actor, "role", "region", 1, "state", bookmark=self.positions[actor])
         if method == "poll_changed_log_positions":
             return self._bookmarks(actor, arguments[1])
         if method in ("wake", "look_up"):
@@ -126,7 +123,7 @@ class World:
         return None
 
     def _bookmarks(self, host: str, version: int) -> HostedActorBookmarkChanges:
-        hosts = (pair for one in self.catalogue.values() for pair in one.hosts_by_actor.items())
+        hosts = (pair for one in self.catalogue.values() for pair in one.processes_by_actor.items())
         now = {actor: self.positions.get(actor, "") for actor, where in hosts if where == host}
         before, self._told[host] = self._told.get(host, {}) if version else {}, now
         return HostedActorBookmarkChanges(

@@ -17,7 +17,7 @@ from raylite.actors.service.service import ActorService
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseState, RoutingTable
 from raylite.protocol.errors import Error
-from raylite.protocol.system import ROUTING_ACTOR_NAME, database_of_actor
+from raylite.protocol.system import ROUTING_ACTOR_NAME
 from raylite.runtime.ports.cluster import Cluster
 from raylite.runtime.ports.registry import PublishRoutingTable
 from raylite.runtime.ports.standby import StandbyLink
@@ -43,6 +43,7 @@ class RoutePublisher:
         self._standby = standby
         self._failed_replicas: frozenset[str] = frozenset()
         self._starting_replicas: set[str] = set()
+        self._sent_avoided_replicas: frozenset[str] = frozenset()
         self._awake = awake
         self._cluster = cluster
         self._versions = versions
@@ -60,14 +61,14 @@ class RoutePublisher:
 
     def set_failed_replicas(self, replicas: frozenset[str]) -> None:
         """Have clients avoid these dedicated replicas. The routing actor's own polls would take seconds longer."""
-        for actor in sorted(replicas ^ self._failed_replicas):
-            self.mark_route_changed(database_of_actor(actor))
-        self._failed_replicas = replicas
+        if replicas != self._failed_replicas:
+            self._failed_replicas = replicas
+            self._changed.set()
 
     async def avoid_until_started(self, replica: str) -> None:
         """Keep the reads of a database that is in use from waiting for the start of a replica's process."""
         self._starting_replicas.add(replica)
-        self.mark_route_changed(database_of_actor(replica))
+        self._changed.set()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.ACTOR_START_TIMEOUT_SECONDS):
                 while True:
@@ -76,7 +77,7 @@ class RoutePublisher:
                         break
                     await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
         self._starting_replicas.discard(replica)
-        self.mark_route_changed(database_of_actor(replica))
+        self._changed.set()
 
     async def run(self) -> None:
         """Send changed routes to the routing actor, until cancelled."""
@@ -110,7 +111,8 @@ class RoutePublisher:
             since = 0 if whole else self._delivered_version
             changed = self._changed_names
             entries = self._awake.entries_by_name
-            if since and not changed:
+            avoided = self._failed_replicas | self._starting_replicas
+            if since and not changed and avoided == self._sent_avoided_replicas:
                 return
             routes = {
                 name: entries[name].route
@@ -123,9 +125,9 @@ class RoutePublisher:
                 routes,
                 base_version=since,
                 removed_databases=gone,
-                avoided_replicas=self._failed_replicas | self._starting_replicas,
+                avoided_replicas=avoided,
             )
-            self._changed_names = {}
+            self._changed_names, self._sent_avoided_replicas = {}, avoided
             self._delivered_version = 0
             if ROUTING_ACTOR_NAME in self._standby.notice.stands_in_for:
                 await self._standby.call(

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from raylite.actors.primary.primary import Primary
+from raylite.actors.process import DatabaseProcess
 from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.supervision import restarts
@@ -196,8 +196,7 @@ class Supervisor:
         with contextlib.suppress(Error):  # the next report asks again
             await self._supervision.check_lease()
             configs = {number: self._find_assigned_primary(actor) for number, actor in actors.items()}
-            # A host has the same method.
-            await self._supervision.cluster.actor_proxy(Primary, self.name).confirm_primaries(configs)
+            await self._supervision.cluster.actor_proxy(DatabaseProcess, self.name).confirm_primaries(configs)
 
     def _find_assigned_primary(self, actor: str) -> PrimaryConfig | None:
         entry = self._supervision.find_awake_database(database_of_actor(actor))

@@ -22,7 +22,7 @@ from raylite.protocol.features.usage import HOUR_SECONDS, ReportId, UsageQuery, 
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.protocol.operations import ListSizes, SizePage
 from raylite.runtime.platform.work_queue import WorkQueue
-from raylite.runtime.ports.actors import UsageReporter
+from raylite.runtime.ports.actors import DatabaseProcessMethods
 from raylite.runtime.ports.cluster import Cluster
 from raylite.runtime.ports.registry import CollectUsage, ReadUsage
 
@@ -102,8 +102,10 @@ class UsageCollector:
         """Delete a database's usage, also that under its former ids, and ignore later reports. Safe to repeat."""
         await store.erase_usage(self._catalogue, database_id, self._current_hour())
 
-    def _reporter(self, actor: str) -> UsageReporter:
-        return self._cluster.actor_proxy(UsageReporter, actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS)
+    def _reporter(self, actor: str) -> DatabaseProcessMethods:
+        return self._cluster.actor_proxy(
+            DatabaseProcessMethods, actor, seconds=limits.LIVENESS_CHECK_TIMEOUT_SECONDS
+        )
 
     async def _collect_from(self, actor: str, errors: list[Error] | None = None) -> bool:
         """Store an actor's reports, and return whether it responded."""

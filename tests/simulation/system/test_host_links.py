@@ -44,7 +44,7 @@ def test_concurrent_writes_share_messages_and_commit_positions_need_none():
 def test_group_waits_for_the_writes_of_the_following_turns():
     async def use(world):
         await world.rest(3.0)
-        link = world.system.service(HOST)._process_context.host_links["follower:0"]
+        link = world.system.service(HOST).process_context.host_links["follower:0"]
         at = world.primary("shop").position
         append = m.AppendRequest("0" * 32, "", 1, 1, "", at, [], at, at, 0)
         for counts, sizes in ([1, 0, 1, 1], [1, 2]), ([2, 0, 1, 1], [4]):
@@ -62,7 +62,7 @@ def test_group_waits_for_the_writes_of_the_following_turns():
 def test_requests_to_compact_leave_with_the_heartbeat():
     async def use(world):
         await world.rest(3.0)
-        link = world.system.service(HOST)._process_context.host_links["follower:0"]
+        link = world.system.service(HOST).process_context.host_links["follower:0"]
         primary = world.primary("shop")
         in_flight = link.connection.pending_request_count
         primary.replicator.compact_follower_logs(primary.position)

@@ -1,4 +1,4 @@
-"""Clients avoid copies that are dead or far behind, and the routing actor polls hosts instead of guests."""
+"""Clients avoid copies that are dead or far behind, and the routing actor polls processes instead of guests."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from tests.unit.routing_world import HOST, OTHER_HOST, World, database, in_world
 from raylite.actors.routing.health import HealthMonitor
 from raylite.policies.freshness import CommitTimeSamples
 from raylite.protocol import limits
+from raylite.runtime.ports.rpc import ACTOR_NOT_RUNNING_REASON
 
 PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
 
@@ -53,6 +54,32 @@ def test_silent_dedicated_replica_is_avoided_until_it_responds() -> None:
     in_world(case)
 
 
+@pytest.mark.parametrize(("reason", "first"), [(ACTOR_NOT_RUNNING_REASON, REPLICA), ("no response", PRIMARY)])
+def test_only_a_process_that_has_yet_to_start_has_until_the_second_poll(reason: str, first: str) -> None:
+    async def case(world: World) -> None:
+        world.down, world.reason = {REPLICA}, reason
+        await world.add(database("shop", "", ""))
+        await world.nearest("shop")
+        await asyncio.sleep(0.5)
+        assert await world.nearest("shop") == first
+        await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
+        assert await world.nearest("shop") == PRIMARY
+
+    in_world(case)
+
+
+def test_silence_at_the_routing_actor_closes_no_connection_of_a_client() -> None:
+    async def case(world: World) -> None:
+        await serving(world, "", "")
+        departed: list[str] = []
+        world.runtime.routing_table_watcher.departure_listeners.append(departed.append)
+        world.down.add(PRIMARY)
+        await asyncio.sleep(2 * limits.HEALTH_POLL_SECONDS)
+        assert (world.runtime.routing_table_watcher.avoided_processes, departed) == ({PRIMARY}, [])
+
+    in_world(case)
+
+
 def test_replica_of_a_silent_primary_keeps_serving() -> None:
     async def case(world: World) -> None:
         await serving(world, "", "")
@@ -78,9 +105,10 @@ def test_silent_host_costs_no_update_per_guest() -> None:
     in_world(case)
 
 
-def test_hosted_replica_is_tried_at_once_and_avoided_if_it_starts_slowly() -> None:
+@pytest.mark.parametrize("hosts", [(HOST, OTHER_HOST), ("", "")])
+def test_replica_is_tried_at_once_and_avoided_if_it_starts_slowly(hosts: tuple[str, str]) -> None:
     async def case(world: World) -> None:
-        await world.add(database("shop", HOST, OTHER_HOST))
+        await world.add(database("shop", *hosts))
         world.positions[REPLICA] = ""
         await asyncio.sleep(0.2)
         assert await world.nearest("shop") == REPLICA

@@ -25,7 +25,7 @@ def test_new_round_trip_ranks_again_only_the_routes_with_replicas():
     table = SimpleNamespace(
         route_change_listeners=[],
         route_records_by_name=records,
-        unresponsive_hosts=(),
+        avoided_processes=(),
         routing_policy=Fastest(),
     )
     cache = RouteCache(table, "enam", None, Config())
@@ -49,7 +49,7 @@ def test_sql_of_an_isolated_database_does_not_run_in_the_client(own, default, is
     table = SimpleNamespace(
         route_change_listeners=[],
         route_records_by_name={"shop": shop},
-        unresponsive_hosts=(),
+        avoided_processes=(),
         routing_policy=Fastest(),
     )
     cache = RouteCache(table, "enam", None, Config(placement=default))
