@@ -78,7 +78,7 @@ class DatabaseDeleter:
             seen = await self._databases.get(name, database_id)
             check_not_protected(name, seen.limits, "deleting")
             database_id = seen.database_id
-            instance = self._reconciler.find_tracked_primary_actor(name)
+            run = self._reconciler.run_of_primary(name)
             until = math.inf
             if self._is_fully_archived and seen.state is DatabaseState.ACTIVE:
                 until = await self._quiesce_primary_and_upload_log(seen, deadline, force=force)
@@ -88,9 +88,7 @@ class DatabaseDeleter:
                 await self._fence_earlier_primaries(seen)
             async with self._databases.lock_and_get_current_entry(seen) as entry:
                 has_woken = entry.state is DatabaseState.ACTIVE and seen.state is not entry.state
-                has_moved = (
-                    until < math.inf and self._reconciler.find_tracked_primary_actor(name) is not instance
-                )
+                has_moved = until < math.inf and self._reconciler.run_of_primary(name) is not run
                 # Otherwise a primary may have acknowledged writes that are not in cold storage.
                 if not (has_woken or has_moved or boottime() >= until):
                     return await self._replace_with_tombstone(entry, ())

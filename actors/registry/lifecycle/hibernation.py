@@ -101,9 +101,9 @@ class Hibernator:
             Unreachable: Ray's head node does not respond, so no actor could be started to wake the database.
                 `is_evicted` skips this check, because an evicted database wakes in a host actor.
         """
-        if not self._reconciler.has_host_applied_full_assignments(entry):
+        if not self._reconciler.is_in_step(entry):
             return False
-        instance = self._reconciler.find_tracked_primary_actor(entry.name)
+        run = self._reconciler.run_of_primary(entry.name)
         replicas = (self._fetch_idle_seconds(one.actor, one.process) for one in entry.route.replicas)
         if min(await asyncio.gather(*replicas), default=math.inf) < idle_seconds:
             return False
@@ -115,7 +115,7 @@ class Hibernator:
         # After this deadline, the primary restarts and accepts writes.
         until = boottime() + limits.RESTART_AFTER_QUIESCE_SECONDS / 2
         async with self._databases.lock_and_get_current_entry(entry) as now:
-            is_same_primary = self._reconciler.find_tracked_primary_actor(entry.name) is instance
+            is_same_primary = self._reconciler.run_of_primary(entry.name) is run
             if boottime() >= until or not is_same_primary or now.state is not DatabaseState.ACTIVE:
                 return False
             try:

@@ -64,7 +64,7 @@ class DatabaseWaker:
         """
         if name not in self._pending:
             entry = self._databases.find_active_database(name)
-            instance = self._reconciler.find_tracked_primary_actor(name)
+            instance = self._reconciler.find_primary(name)
             if entry and instance and instance.is_started:
                 return entry
             if len(self._pending) >= _MAX_DATABASES_WAITING_TO_WAKE:
@@ -82,7 +82,7 @@ class DatabaseWaker:
                     raise outcome
                 awaited = "other databases"
                 while (  # noqa: ASYNC110
-                    instance := self._reconciler.find_tracked_primary_actor(name)
+                    instance := self._reconciler.find_primary(name)
                 ) and not instance.is_started:
                     await asyncio.sleep(_PRIMARY_START_POLL_SECONDS)
         except TimeoutError:

@@ -10,8 +10,9 @@ from itertools import count
 from typing import Final, NamedTuple
 
 from raylite.actors.host.host import Host
-from raylite.actors.registry.catalogue.awake import AwakeDatabases
+from raylite.actors.registry.catalogue.awake import AwakeDatabases, primary_or_replica_config
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
+from raylite.actors.registry.placement.guests import TrackedGuest
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor, HostSupervisorDependencies
 from raylite.actors.registry.placement.supervisor import Supervision
 from raylite.actors.registry.placement.versions import MessageVersionCounter
@@ -59,7 +60,7 @@ class Destination(NamedTuple):
 
 
 class HostPool:
-    """Starts and supervises all host actors, and reserves slots in them for primaries and replicas."""
+    """Starts and supervises all host actors, and finds slots in them for guests. Implements `ProcessPool`."""
 
     def __init__(
         self,
@@ -204,12 +205,27 @@ class HostPool:
         self._capacity_changed.set()
         self._capacity_changed = asyncio.Event()
 
-    async def close_guest(self, actor: str, host: str) -> None:
-        """Close a primary or replica, remember which node keeps its files, and wake tasks that need a slot."""
-        if supervisor := self._supervisors.get(host):
-            await supervisor.send_actor_assignments(stop=(actor,))
-            self._last_node_by_closed_actor.put(actor, supervisor.node)
+    async def open_guest(self, entry: DatabaseEntry, guest: TrackedGuest) -> None:
+        if not guest.is_started:
+            await self[guest.process].send_actor_assignments((primary_or_replica_config(entry, guest.actor),))
+            guest.is_started = True
+
+    async def close_guest(self, guest: TrackedGuest, *, gracefully: bool) -> None:
+        """Close a guest, remember which node keeps its files, and wake the tasks that need a slot."""
+        if supervisor := self._supervisors.get(guest.process):
+            await supervisor.send_actor_assignments(stop=(guest.actor,))
+            self._last_node_by_closed_actor.put(guest.actor, supervisor.node)
         self.notify_slot_waiters()
+
+    def abandon_guest(self, guest: TrackedGuest) -> bool:
+        return False
+
+    def is_in_step(self, process: str) -> bool:
+        return self[process].has_applied_full_assignments
+
+    def may_take(self, host: str, entry: DatabaseEntry) -> bool:
+        """Return False if a host is about to stop, or if the database has been isolated and has left the hosts."""
+        return not self[host].is_about_to_stop and (entry.is_hosted or not self._is_isolated(entry))
 
     async def choose_host(self, actor: str, wish: Wish, *, may_wait: bool = False) -> str:
         """Return a host with room for a primary or replica. The caller reserves the slot before it awaits anything.

@@ -89,7 +89,7 @@ class DatabaseMover:
         """
         is_serving = actor == primary_actor_name(seen.name) and urgency is not Urgency.LOST
         old_process = seen.process_of(actor)
-        new_process = self._after_move(seen, actor, to, urgency).process_of(actor)
+        new_process = to.host or seen.with_host_actor_assignments({}).process_of(actor)
         node = self._hosts[to.host].node if to.host else to.node
         with contextlib.ExitStack() as cleanup:
             cleanup.enter_context(self._databases.awake_databases.reserve_slot(new_process))
@@ -111,32 +111,30 @@ class DatabaseMover:
                     entry
                     and entry.database_id == seen.database_id
                     and entry.processes_by_actor.get(actor) == old_process
-                    and not (to.host and self._hosts[to.host].is_about_to_stop)
-                    and not (
-                        to.host and not entry.is_hosted and not self._hosts.destination(entry, to.host).host
-                    )
+                    and (not to.host or self._hosts.may_take(to.host, entry))
                     and is_wanted(entry)
                 ):
                     return False
-                is_promotion = entry.is_hosted and not to.host and urgency < Urgency.FAULT
+                is_promotion = not to.host and new_process != old_process and urgency < Urgency.FAULT
                 if is_promotion:  # the reconciler stops the process if the move fails
                     cleanup.callback(self._reconciler.schedule_reconcile, entry.name)
                     with contextlib.suppress(
                         Error
                     ):  # a sleeper's directory is unlocked, so the standby would not wait
                         await self._primary(entry).stay_awake(limits.ACTOR_START_TIMEOUT_SECONDS)
-                    await self._reconciler.start_standby_primary(entry, node)
+                    await self._reconciler.start_standby_primary(entry, new_process, node)
                 if is_serving and node != source:
                     await self._check_may_leave(entry)
                 if is_serving and not await self.drain(entry, urgency):
                     return False
+                before = entry
                 entry = await self._databases.commit_entry(self._after_move(entry, actor, to, urgency))
-                if to.host and urgency >= Urgency.FAULT:  # an interrupted promotion has left one too
-                    self._reconciler.abandon_dedicated_actors(entry.name)
-                for replica in entry.route.replicas if seen.is_hosted and not to.host else ():
-                    self._reconciler.avoid_until_started(replica.actor)
-                if not (to.host or is_promotion):
-                    await self._reconciler.relocate_dedicated_actor(entry, actor, source, node)
+                if not to.host:
+                    self._reconciler.avoid_new_replicas(before, entry)
+                    if not is_promotion:
+                        await self._reconciler.relocate_dedicated_actor(entry, actor, source, node)
+                elif urgency >= Urgency.FAULT:  # an interrupted promotion has left a process too
+                    self._reconciler.abandon_processes(entry.name)
                 if urgency >= Urgency.FAULT:
                     await self._reconciler.reconcile_without_new_replicas(entry.name)
                 else:
@@ -263,8 +261,11 @@ class DatabaseMover:
     def _after_move(
         self, entry: DatabaseEntry, actor: str, to: Destination, urgency: Urgency
     ) -> DatabaseEntry:
-        hosts = dict(entry.hosts_by_actor)
-        if to.host and urgency >= Urgency.FAULT and actor == primary_actor_name(entry.name):
+        entry = msgspec.structs.replace(entry, region=to.region or entry.region)
+        if not to.host:
+            return entry.with_host_actor_assignments({})
+        hosts = entry.hosts_by_actor
+        if urgency >= Urgency.FAULT and actor == primary_actor_name(entry.name):
             # The replica on the new node closes, so that the primary can take its file.
             node = self._hosts[to.host].node
             hosts = {
@@ -272,8 +273,7 @@ class DatabaseMover:
                 for name, host in hosts.items()
                 if self._hosts[host].node != node and not self._locations.has_failed(host)
             }
-        entry = msgspec.structs.replace(entry, region=to.region or entry.region)
-        return entry.with_host_actor_assignments(hosts | {actor: to.host} if to.host else {})
+        return entry.with_host_actor_assignments(hosts | {actor: to.host})
 
     def _primary(self, entry: DatabaseEntry, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS) -> Primary:
         actor = primary_actor_name(entry.name)

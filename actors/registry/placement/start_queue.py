@@ -10,10 +10,10 @@ import contextlib
 from collections.abc import Callable
 from typing import Final
 
+from raylite.actors.registry.placement.guests import TrackedGuest
 from raylite.actors.service.service import ActorService
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
-from raylite.protocol.system import database_of_actor, primary_actor_name
 from raylite.runtime.platform.tasks import SpawnTaskCallback
 from raylite.runtime.ports.cluster import Cluster
 
@@ -37,55 +37,47 @@ class ActorStartQueue:
         self._on_slot_available = retry
         self._spawn_task = spawn
         self._max_concurrent = 1
-        self._waiting: dict[str, None] = {}
-        self._starting: dict[str, object] = {}
+        self._waiting: dict[str, TrackedGuest] = {}
+        self._starting: dict[str, TrackedGuest] = {}
 
-    def try_acquire_start_slot(self, actor: str, max_starts: int) -> bool:
-        """Take one of `max_starts` slots for starting an actor, and return whether the actor got one.
+    def try_acquire_start_slot(self, guest: TrackedGuest, max_starts: int) -> bool:
+        """Take one of `max_starts` slots for starting a guest's process, and return whether the guest got one.
 
-        An actor without a slot is queued. Free a slot with `release_slot_when_up` or `remove`.
+        A guest without a slot is queued. Free a slot with `release_slot_when_up` or `remove`.
         """
         self._max_concurrent = max_starts
-        self._waiting[actor] = None
-        if actor not in self._actors_allowed_to_start():
+        self._waiting[guest.process] = guest
+        if guest not in self._guests_allowed_to_start():
             return False
-        del self._waiting[actor]
-        self._starting[actor] = object()
+        self._starting[guest.process] = self._waiting.pop(guest.process)
         return True
 
-    def release_slot_when_up(self, actor: str) -> None:
-        """Wait in the background until a starting actor is up, and then let the next one start."""
-        turn = self._starting[actor]
+    def release_slot_when_up(self, process: str) -> None:
+        """Wait in the background until a starting process is up, and then let the next one start."""
+        guest = self._starting[process]
 
         async def wait() -> None:
             with contextlib.suppress(Error):
                 await self._cluster.actor_proxy(
-                    ActorService, actor, seconds=limits.PROCESS_START_TIMEOUT_SECONDS
+                    ActorService, process, seconds=limits.PROCESS_START_TIMEOUT_SECONDS
                 ).wait_until_started()
-            if self._starting.get(actor) is turn:
-                self.remove(actor)
+            if self._starting.get(process) is guest:
+                self.remove(process)
 
         self._spawn_task(wait())
 
-    def remove(self, actor: str) -> None:
-        """Remove a waiting or starting actor from the queue, so that the next actor can start."""
-        self._waiting.pop(actor, None)
-        self._starting.pop(actor, None)
-        for one in self._actors_allowed_to_start():
-            self._on_slot_available(database_of_actor(one))
+    def remove(self, process: str) -> None:
+        """Remove a waiting or starting process from the queue, so that the next one can start."""
+        self._waiting.pop(process, None)
+        self._starting.pop(process, None)
+        for one in self._guests_allowed_to_start():
+            self._on_slot_available(one.database)
 
-    def _actors_allowed_to_start(self) -> list[str]:
-        """Return the waiting actors that may start now without exceeding the limit on concurrent starts."""
-        free = self._max_concurrent - sum(map(_is_primary, self._starting))
-        primaries = [one for one in self._waiting if _is_primary(one)]
-        replicas = [
-            one
-            for one in self._waiting
-            if not _is_primary(one) and primary_actor_name(database_of_actor(one)) not in self._starting
-        ]
+    def _guests_allowed_to_start(self) -> list[TrackedGuest]:
+        """Return the waiting guests that may start now without exceeding the limit on concurrent starts."""
+        opening = {one.database for one in self._starting.values() if one.is_primary}
+        primaries = [one for one in self._waiting.values() if one.is_primary]
+        replicas = [one for one in self._waiting.values() if not (one.is_primary or one.database in opening)]
+        free = self._max_concurrent - len(opening)
         spare = self._max_concurrent - len(self._starting) - len(primaries)
         return primaries[: max(0, free)] + replicas[: max(0, spare)]
-
-
-def _is_primary(actor: str) -> bool:
-    return actor == primary_actor_name(database_of_actor(actor))

@@ -258,7 +258,7 @@ def test_promotion_is_undone_and_retried_if_the_guest_does_not_drain():
 @pytest.mark.release(except_first=True)
 @pytest.mark.parametrize("target", ["dedicated", "shared"])
 @pytest.mark.parametrize(
-    ("owner", "step"), [(DatabaseMover, "_drain_primary_queries"), (DatabaseActorReconciler, "_stop_actor")]
+    ("owner", "step"), [(DatabaseMover, "_drain_primary_queries"), (DatabaseActorReconciler, "_close_guest")]
 )
 def test_move_converges_if_the_registry_dies_before_or_after_the_commit(target, owner, step):
     async def use(system, driver):

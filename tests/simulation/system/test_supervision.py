@@ -8,7 +8,7 @@ import pytest
 from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.placement import SHARED, ask, created, dedicated, guests, one_slot
 
-from raylite.actors.registry.placement import reconciler
+from raylite.actors.registry.placement import dedicated as dedicated_pool
 from raylite.actors.registry.supervision import restarts
 from raylite.policies.failover import SILENT_PROCESS_SECONDS
 from raylite.protocol import limits
@@ -144,7 +144,7 @@ def test_forks_succeed_while_every_process_starts_slowly(reported):
 @pytest.mark.slow
 def test_few_processes_start_at_a_time_and_primaries_go_first(reported):
     async def use(system, driver):
-        reconciler.CONCURRENT_STARTS_PER_NODE = 1
+        dedicated_pool.CONCURRENT_STARTS_PER_NODE = 1
         names, width = [f"db{number}" for number in range(10)], len(system.nodes)
         for name in names:
             await driver.entry(name)

@@ -224,10 +224,23 @@ def test_stale_failure_does_not_kill_an_actor_that_a_move_is_starting():
     in_world(case)
 
 
+def test_moved_primary_is_another_run():
+    """A hibernation or a deletion that has quiesced the old primary must notice that the new one takes writes."""
+
+    async def case(world):
+        before = world.reconciler.run_of_primary("shop")
+        await world.reconciler.reconcile("shop")
+        assert world.reconciler.run_of_primary("shop") is before
+        await world.reconciler.relocate_dedicated_actor(ENTRY, PRIMARY, "1", "3")
+        assert world.reconciler.run_of_primary("shop") is not before
+
+    in_world(case)
+
+
 @each_actor
 def test_actor_is_supervised_after_a_move(actor):
     async def case(world):
-        world.reconciler.avoid_until_started = lambda _: None
+        world.reconciler._dedicated.avoid_until_started = lambda _: None
         await world.reconciler.relocate_dedicated_actor(ENTRY, actor, "1", "3")
         await world.reconciler.reconcile("shop")
         world.cluster.unresponsive.add(actor)
