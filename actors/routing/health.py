@@ -168,16 +168,15 @@ class HealthMonitor:
             if database is None or not database.route.replicas:  # with one copy, clients have no choice
                 continue
             bookmark = process.bookmarks_by_actor.get(actor, "")
-            if actor == database.route.primary.actor:
+            if not bookmark and actor not in self.health_by_actor:
+                # A new guest has until the next poll, so that it gets reads as soon as it is ready.
+                self.health_by_actor[actor] = ActorHealth()
+                process.actors_due_for_health_check[actor] = None
+            elif actor == database.route.primary.actor:
                 self._record_primary_bookmark(database, bookmark, now)
                 self._record_actor_health(database, actor, ActorHealth(bool(bookmark), 0.0))
             elif not bookmark:
-                # A new replica has until the next poll, so that it gets reads as soon as it is ready.
-                if actor in self.health_by_actor:
-                    self._record_actor_health(database, actor, ActorHealth(alive=False))
-                else:
-                    self.health_by_actor[actor] = ActorHealth()
-                    process.actors_due_for_health_check[actor] = None
+                self._record_actor_health(database, actor, ActorHealth(alive=False))
             else:
                 self._record_actor_health(
                     database, actor, ActorHealth(True, database.primary_commit_history.lag_ms(bookmark, now))

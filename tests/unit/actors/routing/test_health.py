@@ -121,6 +121,19 @@ def test_replica_is_tried_at_once_and_avoided_if_it_starts_slowly(hosts: tuple[s
     in_world(case)
 
 
+def test_primary_that_is_opening_counts_as_alive_until_the_next_poll() -> None:
+    async def case(world: World) -> None:
+        await world.add(database("shop", "", ""))
+        world.positions[PRIMARY] = ""
+        health = world.routing._health_monitor.health_by_actor
+        await asyncio.sleep(0.2)
+        assert health[PRIMARY].alive
+        await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
+        assert not health[PRIMARY].alive
+
+    in_world(case)
+
+
 def test_idle_guests_cost_one_call_per_host_and_round(monkeypatch: pytest.MonkeyPatch) -> None:
     async def case(world: World) -> None:
         await world.add(*(database(f"t{number}", HOST, OTHER_HOST) for number in range(200)))
