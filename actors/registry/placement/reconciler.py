@@ -188,9 +188,8 @@ class DatabaseActorReconciler:
     async def stop_primary(self, name: str) -> None:
         """Stop a database's primary. The next `reconcile` starts it again, if the catalogue still has it."""
         for guest in [one for one in self._guests.get(name, ()) if one.is_primary]:
-            guest.database_id = (
-                ""  # the record stays, because a host's next complete list could start the guest again
-            )
+            # The record stays, because a host's next complete list could start the guest again.
+            guest.database_id = ""
             await self._close_guest(guest, gracefully=True)
 
     def abandon_processes(self, name: str) -> None:
