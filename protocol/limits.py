@@ -796,6 +796,8 @@ REGISTRY_MAINTENANCE_INTERVAL_SECONDS = 3.0
 """Interval at which the registry looks for new Ray nodes, and verifies that the routing actor has the routing table."""
 HEALTH_POLL_SECONDS = 2.0
 """Approximate interval at which the routing actor polls each process that runs databases."""
+CONCURRENT_HEALTH_POLLS = 16
+"""Number of dedicated processes that the routing actor polls at a time. Each poll may need a lookup at Ray's head."""
 MAX_COMMIT_HISTORY_SAMPLES = 32
 """Maximum number of a primary's bookmarks that the routing actor keeps to estimate the lag of replicas."""
 

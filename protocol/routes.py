@@ -25,7 +25,7 @@ class RouteChanges(msgspec.Struct, frozen=True):
         pickled_routing_policy: The pickled routing policy, b"" for the default, or None if the client has it.
         routes: Routes by database name. A database that is hibernating or deleted has None.
         health_by_actor: The health of the primaries and replicas in `routes`, by actor name.
-        silent_processes: All processes that do not respond. Their guests are down, whatever `health_by_actor` says.
+        silent_hosts: All hosts that do not respond. Their guests are down, whatever `health_by_actor` says.
         avoided_replicas: See `RoutingTable`. They are down too, and clients stop waiting for them.
     """
 
@@ -34,7 +34,7 @@ class RouteChanges(msgspec.Struct, frozen=True):
     pickled_routing_policy: bytes | None = None
     routes: dict[str, RouteEntry | None] = {}
     health_by_actor: dict[str, ActorHealth] = {}
-    silent_processes: frozenset[str] = frozenset()
+    silent_hosts: frozenset[str] = frozenset()
     avoided_replicas: frozenset[str] = frozenset()
 
 

@@ -6,6 +6,7 @@ A primary or replica is never asked. Its process reports the bookmarks that have
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
@@ -13,7 +14,7 @@ from raylite.policies.freshness import CommitTimeSamples
 from raylite.protocol import limits
 from raylite.protocol.catalogue import ActorPlacement, RouteEntry
 from raylite.protocol.errors import Error, Unreachable
-from raylite.protocol.hosting import HostedActorBookmarkChanges
+from raylite.protocol.hosting import HostedActorBookmarkChanges, is_host
 from raylite.protocol.routes import replicas_and_primary
 from raylite.protocol.status import ActorHealth
 from raylite.runtime.ports.actors import DatabaseProcessMethods
@@ -35,11 +36,13 @@ class _WatchedProcess:
         databases_by_actor: The database of each guest that has a route.
         bookmarks_by_actor: The last reported bookmark of each one that serves queries.
         actors_due_for_health_check: The new and the lagging ones, which the next poll evaluates even if unchanged.
+        actors_added_during_poll: Those for which the response may have the bookmark of a deleted namesake.
     """
 
     databases_by_actor: dict[str, _WatchedDatabase] = field(default_factory=dict)
     bookmarks_by_actor: dict[str, str] = field(default_factory=dict)
     actors_due_for_health_check: dict[str, None] = field(default_factory=dict)
+    actors_added_during_poll: set[str] = field(default_factory=set)
     last_sender_id: str = ""
     last_report_version: int = 0
 
@@ -52,11 +55,11 @@ class HealthMonitor:
     Args:
         peers: Calls the actors.
         notify: Called with the names of the databases whose health has changed.
-        notify_silence: Called when `silent_processes` has changed.
+        notify_silence: Called when `silent_hosts` has changed.
 
     Attributes:
         health_by_actor: The health of each primary and replica. A missing one counts as alive.
-        silent_processes: The processes that did not respond to their last poll.
+        silent_hosts: The hosts that did not respond to their last poll.
     """
 
     def __init__(
@@ -71,8 +74,9 @@ class HealthMonitor:
         self._watched_databases: dict[str, _WatchedDatabase] = {}
         self._watched_processes: dict[str, _WatchedProcess] = {}
         self._new_processes: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each process
+        self._poll_slots = asyncio.Semaphore(limits.CONCURRENT_HEALTH_POLLS)
         self.health_by_actor: dict[str, ActorHealth] = {}
-        self.silent_processes: frozenset[str] = frozenset()
+        self.silent_hosts: frozenset[str] = frozenset()
 
     def watch_actors_in_route(self, route: RouteEntry) -> None:
         """Start to monitor a database's primary and replicas, at the locations that `route` gives.
@@ -94,6 +98,8 @@ class HealthMonitor:
             process = self._watched_processes[copy.process]
             process.databases_by_actor[copy.actor] = database
             process.actors_due_for_health_check[copy.actor] = None
+            if copy not in kept:
+                process.actors_added_during_poll.add(copy.actor)
 
     def forget_database(self, name: str, keep: Collection[ActorPlacement] = ()) -> None:
         """Stop watching a database. Discard the health of its actors, except for those in `keep`."""
@@ -122,27 +128,42 @@ class HealthMonitor:
             name,
             limits.ACTOR_STATUS_TIMEOUT_SECONDS,
         )
+        # Hosts are few, and must not wait behind silent dedicated processes.
+        slot = contextlib.nullcontext() if is_host(name) else self._poll_slots
         is_first_poll = True
         while process.databases_by_actor:
             try:
-                report = await proxy.poll_changed_log_positions(
-                    process.last_sender_id, process.last_report_version
-                )
+                async with slot:
+                    process.actors_added_during_poll.clear()
+                    report = await proxy.poll_changed_log_positions(
+                        process.last_sender_id, process.last_report_version
+                    )
             except Error as error:
                 # A route can precede its process, which then has until the next poll.
                 is_missing = isinstance(error, Unreachable) and is_actor_not_running_error(error)
-                self._set_silent(name, silent=not (is_first_poll and is_missing))
+                if not (is_first_poll and is_missing):
+                    self._on_silence(name, process)
             else:
                 self._apply_report(process, report)
-                self._set_silent(name, silent=False)
+                self._set_silent_hosts(self.silent_hosts - {name})
             is_first_poll = False
             await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
         del self._watched_processes[name]
-        self._set_silent(name, silent=False)
+        self._set_silent_hosts(self.silent_hosts - {name})
 
-    def _set_silent(self, process: str, *, silent: bool) -> None:
-        if silent != (process in self.silent_processes):
-            self.silent_processes ^= {process}
+    def _on_silence(self, name: str, process: _WatchedProcess) -> None:
+        """Tell all clients about a host, which spares an update for each guest. One guest concerns only its clients."""
+        if is_host(name):
+            self._set_silent_hosts(self.silent_hosts | {name})
+            return
+        for actor, database in process.databases_by_actor.items():
+            if database.route.replicas and actor not in process.actors_added_during_poll:
+                self._record_actor_health(database, actor, ActorHealth(alive=False))
+                process.actors_due_for_health_check[actor] = None
+
+    def _set_silent_hosts(self, hosts: frozenset[str]) -> None:
+        if hosts != self.silent_hosts:
+            self.silent_hosts = hosts
             self._on_silence_changed()
 
     def _apply_report(self, process: _WatchedProcess, report: HostedActorBookmarkChanges) -> None:
@@ -168,7 +189,9 @@ class HealthMonitor:
             if database is None or not database.route.replicas:  # with one copy, clients have no choice
                 continue
             bookmark = process.bookmarks_by_actor.get(actor, "")
-            if not bookmark and actor not in self.health_by_actor:
+            if actor in process.actors_added_during_poll:
+                process.actors_due_for_health_check[actor] = None
+            elif not bookmark and actor not in self.health_by_actor:
                 # A new guest has until the next poll, so that it gets reads as soon as it is ready.
                 self.health_by_actor[actor] = ActorHealth()
                 process.actors_due_for_health_check[actor] = None

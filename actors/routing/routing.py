@@ -145,7 +145,7 @@ class Routing:
             policy,
             routes,
             health,
-            self._health_monitor.silent_processes,
+            self._health_monitor.silent_hosts,
             self._avoided_replicas,
         )
 

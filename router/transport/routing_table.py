@@ -409,7 +409,7 @@ class RoutingTableWatcher:
             self._use_policy(pickled)
         self._notify_departures(sorted(changes.avoided_replicas - self._avoided_replicas))
         self._avoided_replicas = changes.avoided_replicas
-        if (avoided := changes.silent_processes | changes.avoided_replicas) != self.avoided_processes:
+        if (avoided := changes.silent_hosts | changes.avoided_replicas) != self.avoided_processes:
             self.avoided_processes = avoided
             self._notify_route_change_listeners(None)
         now = self._loop.time()

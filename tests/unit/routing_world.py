@@ -54,7 +54,7 @@ class World:
         self.positions: dict[str, str] = {}
         self.asleep, self.down = set[str](), set[str]()
         self.calls = Counter[str]()
-        self.registry_seconds, self.reason = 0.001, "no response"
+        self.registry_seconds, self.poll_seconds, self.reason = 0.001, 0.0, "no response"
         self.routes_sent, self.version, self.kept, self.lose_response = 0, 0, b"", False
         self._told: dict[str, dict[str, str]] = {}
         self.actor_client = PeerActorClient(self.call_process)
@@ -113,7 +113,9 @@ class World:
                     raise Unreachable(actor, "no response")
             return result
         if method == "poll_changed_log_positions":
-            return self._bookmarks(actor, arguments[1])
+            report = self._bookmarks(actor, arguments[1])
+            await asyncio.sleep(self.poll_seconds)
+            return report
         if method in ("wake", "look_up"):
             if arguments[0] not in self.catalogue:
                 raise DatabaseNotFound(arguments[0])

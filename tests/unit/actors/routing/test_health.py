@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
 import pytest
 from tests.unit.routing_world import HOST, OTHER_HOST, World, database, in_world
 
@@ -68,14 +69,41 @@ def test_only_a_process_that_has_yet_to_start_has_until_the_second_poll(reason: 
     in_world(case)
 
 
-def test_silence_at_the_routing_actor_closes_no_connection_of_a_client() -> None:
+def test_silent_dedicated_process_disturbs_no_connection_and_no_other_route() -> None:
     async def case(world: World) -> None:
         await serving(world, "", "")
         departed: list[str] = []
+        changed: list[str | None] = []
         world.runtime.routing_table_watcher.departure_listeners.append(departed.append)
-        world.down.add(PRIMARY)
-        await asyncio.sleep(2 * limits.HEALTH_POLL_SECONDS)
-        assert (world.runtime.routing_table_watcher.avoided_processes, departed) == ({PRIMARY}, [])
+        world.runtime.routing_table_watcher.route_change_listeners.append(changed.append)
+        for down in ({PRIMARY}, set()):
+            world.down = down
+            await asyncio.sleep(2 * limits.HEALTH_POLL_SECONDS)
+        assert (changed, departed) == (["shop", "shop"], [])
+
+    in_world(case)
+
+
+def test_slow_dedicated_processes_are_polled_a_few_at_a_time_and_delay_no_host() -> None:
+    async def case(world: World) -> None:
+        world.poll_seconds = 1.0
+        await world.add(*(database(f"t{number}", "") for number in range(50)), database("shop", HOST))
+        await asyncio.sleep(0.5)
+        assert world.calls["poll_changed_log_positions"] == limits.CONCURRENT_HEALTH_POLLS + 1
+
+    in_world(case)
+
+
+def test_late_bookmark_of_a_deleted_namesake_causes_no_lag() -> None:
+    async def case(world: World) -> None:
+        world.poll_seconds = 1.0
+        await world.add(entry := database("shop", "", ""))
+        world.positions[PRIMARY] = "0009"
+        await asyncio.sleep(0.5)
+        await world.add(msgspec.structs.replace(entry, database_id="namesake"))
+        await world.nearest("shop")
+        await asyncio.sleep(20)
+        assert await world.nearest("shop") == REPLICA
 
     in_world(case)
 
