@@ -22,7 +22,7 @@ class ClusterView(msgspec.Struct, frozen=True):
     Attributes:
         nodes_by_actor: The nodes of the hosts, the dedicated actors, the registry and the routing actor.
         probes_by_node: The followers and then the hosts of each storage node.
-        displaced: The databases that lost their dedicated actors with a node, and wait to get new ones.
+        displaced: The ids of the databases that lost their dedicated actors with a node, and wait to get new ones.
         losses_by_node: The nodes that have recently failed, so that their probation outlasts the registry.
     """
 

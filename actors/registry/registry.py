@@ -50,13 +50,14 @@ from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, Follow
 from raylite.actors.registry.lifecycle.renaming import DatabaseRenamer
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.overview import ClusterOverviewBuilder
-from raylite.actors.registry.placement.balancer import PlacementBalancer
+from raylite.actors.registry.placement.control import ControlPlacer
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.placement.placer import PLACEMENT_INTERVAL_SECONDS, Placer
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
+from raylite.actors.registry.placement.stuck_hosts import StuckHosts
 from raylite.actors.registry.placement.supervisor import Supervision
 from raylite.actors.registry.placement.versions import MessageVersionCounter
 from raylite.actors.registry.repair.audit import FollowerLogAudit, member_follower_names
@@ -257,18 +258,14 @@ class Registry:
             cluster,
         )
         moves = DatabaseMover(databases, reconciler, hosts, locations, cluster, surveyor)
+        self._placer = Placer(databases, supervision, hosts, moves, reconciler, settings.config, queue)
         self._relocator = Relocator(
-            databases, moves, hosts, self._waker, bootstrapper, cluster, locations, queue
+            databases, self._placer, self._waker, bootstrapper, cluster, settings.regions, queue
         )
-        self._balancer = PlacementBalancer(
-            databases, moves, hosts, supervision, surveyor, settings.config, queue
+        self._stuck_hosts = StuckHosts(
+            databases, locations, hosts, moves, self._placer, settings.config, queue
         )
-        self._failover = Failover(
-            databases, supervision, hosts, reconciler, moves, self._balancer, self._publisher, queue
-        )
-        self._placer = Placer(
-            databases, locations, hosts, moves, reconciler, self._balancer, self._publisher, cluster
-        )
+        self._failover = Failover(databases, supervision, hosts, reconciler, moves, self._publisher, queue)
         self._own_health = OwnHealth(catalogue_primary, cluster, locations, queue)
         self._standby_keeper = StandbyKeeper(catalogue_primary, cluster, locations, surveyor, rebuilt)
         self._gateway_keeper = GatewayKeeper(
@@ -292,16 +289,7 @@ class Registry:
             catalogue_primary.quorum_unix_time_us,
             is_foreign=catalogue_primary.has_conflicting_archive,
         )
-        self._renamer = DatabaseRenamer(
-            databases,
-            reconciler,
-            moves,
-            locations,
-            self._balancer,
-            self._relocator,
-            self._publisher,
-            settings,
-        )
+        self._renamer = DatabaseRenamer(databases, reconciler, moves, locations, self._publisher, settings)
         creator = DatabaseCreator(
             databases,
             gate,
@@ -353,7 +341,6 @@ class Registry:
             surveyor,
             NodeEvacuator(
                 databases,
-                moves,
                 hosts,
                 surveyor,
                 self._publisher,
@@ -400,7 +387,6 @@ class Registry:
                 surveyor,
                 reconciler,
                 self._publisher,
-                self._balancer,
                 self._relocator,
                 settings,
             ),
@@ -481,7 +467,8 @@ class Registry:
             self.catalogue_primary.spawn(self._own_health.run(lambda: self._standby_keeper.trouble))
             view = await self._standby_keeper.take_over()
         if view:
-            self._locations.displaced |= dict.fromkeys(view.displaced, 0.0)
+            for database_id in view.displaced:
+                self._locations.displace(database_id)
             self._locations.inherit_losses(view.losses_by_node)
 
     async def _open_catalogue(self) -> None:
@@ -509,12 +496,8 @@ class Registry:
             await self._reconciler.adopt_running_actors()
         self._gate.open()
         self._node_check.run_soon()
-        for name in moving:
-            self._relocator.schedule(name)
-        for name in [*self._locations.displaced]:
-            self._balancer.promote_later(name)
-        for name in self._awake.entries_by_name:  # the system's placement may have changed
-            self._balancer.schedule_placement_check(name)
+        self._placer.start(self._queue)
+        self._relocator.start(moving)
         self._start_jobs()
         if not self._settings.simulated_region_names:
             self._start_failover_tasks()
@@ -569,10 +552,6 @@ class Registry:
             self._host_pool.start_missing_hosts,
             "a host could not start",
         )
-        every(PLACEMENT_INTERVAL_SECONDS, self._placer.start_postponed_actors, "an actor could not start")
-        every(
-            PLACEMENT_INTERVAL_SECONDS, self._placer.place_databases, "a database could not move to its place"
-        )
         if self._inherited_view:
             replace = partial(self._standby_keeper.replace_failed_registry, self._detector)
             every(
@@ -582,9 +561,10 @@ class Registry:
             spawn(self._locations.watch.run())
             spawn(self.catalogue_primary.environment.actor_client.standby.follow())
             self._standby_keeper.start(self._queue)
+            control = ControlPlacer(self._databases, self._locations, self._publisher, self._cluster)
             every(
                 PLACEMENT_INTERVAL_SECONDS,
-                self._placer.place_routing_actor,
+                control.place_routing_actor,
                 "the routing actor could not move",
             )
 
@@ -640,12 +620,12 @@ class Registry:
 
     def _on_catalogue_write_in_doubt(self, name: str) -> None:
         self._reconciler.schedule_reconcile(name)
-        self._balancer.schedule_placement_check(name)
 
     def _on_report(self, process: str, report: ProcessReport) -> None:
         if not is_primary_or_replica(process):
             host = self._host_pool[process]
-            self._balancer.on_host_report(host, report)
+            self._placer.on_host_report(report)
+            self._stuck_hosts.on_host_report(host, report)
             report = msgspec.structs.replace(report, max_hosted_actors=host.max_hosted_actors)
         self._hibernator.on_report(process, report)
 

@@ -1,6 +1,6 @@
-"""Decides on which nodes an actor other than a follower should run (docs/internals/failover.md#placement).
+"""Decides on which nodes an actor other than a follower should run (docs/internals/placement.md).
 
-Every start, wake, failover and move asks this module, and the registry's `Placer` moves what runs elsewhere.
+Every start, wake and failover asks this module, and so does `units.decide_move`.
 """
 
 from __future__ import annotations

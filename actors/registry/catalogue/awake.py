@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.hosting import PrimaryOrReplicaConfig, is_host
@@ -26,23 +26,27 @@ class AwakeDatabases:
         entries_by_name: The catalogue entries, by database name.
         databases_with_own_processes: The names of the active databases that have their own actors.
         hosted_database_count: The number of databases whose primaries run in shared host actors.
+        listeners: Called after each change with the database's previous awake entry and its new one, which may
+            hibernate. Either is None if there is none.
     """
 
     def __init__(self) -> None:
         self.entries_by_name: dict[str, DatabaseEntry] = {}
         self.databases_with_own_processes: dict[str, None] = {}
         self.hosted_database_count = 0
+        self.listeners: list[Callable[[DatabaseEntry | None, DatabaseEntry | None], None]] = []
         self._names_by_id: dict[str, str] = {}
         self._actor_names_by_host: dict[str, dict[str, None]] = {}
         self._reserved_slots: Counter[str] = Counter()
 
     def update_entry(self, name: str, entry: DatabaseEntry | None) -> None:
         """Update the in-memory copy of a database's catalogue entry. None, or a hibernating entry, removes the copy."""
-        if entry is not None and (former_name := self._names_by_id.get(entry.database_id, name)) != name:
-            self.update_entry(former_name, None)
-        if (before := self.entries_by_name.pop(name, None)) is not None:
+        former_name = self._names_by_id.get(entry.database_id, name) if entry else name
+        if entry and name in self.entries_by_name and self._names_by_id.get(entry.database_id) != name:
+            self.update_entry(name, None)  # another database had this name
+        if (before := self.entries_by_name.pop(former_name, None)) is not None:
             del self._names_by_id[before.database_id]
-            self.databases_with_own_processes.pop(name, None)
+            self.databases_with_own_processes.pop(former_name, None)
             self.hosted_database_count -= before.is_hosted
             for actor, host in before.hosts_by_actor.items():
                 del self._actor_names_by_host[host][actor]
@@ -54,6 +58,8 @@ class AwakeDatabases:
                 self.databases_with_own_processes[name] = None
             for actor, host in entry.hosts_by_actor.items():
                 self._actor_names_by_host.setdefault(host, {})[actor] = None
+        for listener in self.listeners:
+            listener(before, entry)
 
     def find_by_id(self, database_id: str) -> DatabaseEntry | None:
         """Return the catalogue entry of the database with this id, or None if it is unknown or hibernating."""

@@ -1,29 +1,27 @@
-"""Moves every actor other than the followers off the draining nodes (docs/operations/draining.md)."""
+"""Moves the control actors and the gateways off the draining nodes (docs/operations/draining.md)."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from raylite.actors.host.host import Host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
-from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
-from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECONDS, DatabaseMover
+from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECONDS
 from raylite.actors.registry.placement.placer import Placer
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.policies.backoff import Backoff
-from raylite.policies.failover import Urgency
 from raylite.policies.placement.actors import Wish
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_primary_or_replica
+from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX, is_host, is_primary_or_replica
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
     ROUTING_ACTOR_NAME,
@@ -41,15 +39,12 @@ _PAUSE_AFTER_ACTOR_MOVE_SECONDS: Final = 0.1
 """Pause after a move. It keeps a move that had no effect from being repeated in a tight loop."""
 _MAX_CONCURRENT_MOVES: Final = 1024
 _RETRY_BACKOFF: Final = Backoff(1.0, 2.0)
-_MAX_CONCURRENT_OWN_PROCESS_ACTOR_MOVES: Final = 2 * limits.MAX_DBS_WOKEN_FOR_REPAIR_PER_NODE
-"""Maximum number of dedicated actors that move at a time. Processes that start together delay each other."""
 
 
 class NodeEvacuator:
-    """Moves actors off draining nodes, with one task for each actor.
+    """Moves the actors that run no database, once the `Placer` has moved the primaries and emptied the hosts.
 
-    Primaries and host actors move first, because that starts no process. The routing actor follows, and then the
-    registry. Replicas come next, and HTTP gateways last.
+    The routing actor goes first, and then the registry. The standby and the gateways also wait for the replicas.
 
     Attributes:
         primary_moves_done_event: Set unless a primary, a host actor, the registry or the routing actor is
@@ -59,7 +54,6 @@ class NodeEvacuator:
     def __init__(
         self,
         databases: DatabaseEntryStore,
-        moves: DatabaseMover,
         hosts: HostPool,
         surveyor: FollowerNodeMonitor,
         route_publisher: RoutePublisher,
@@ -74,7 +68,6 @@ class NodeEvacuator:
         self._locations = locations
         self._reconciler = reconciler
         self._databases = databases
-        self._mover = moves
         self._host_pool = hosts
         self._node_monitor = surveyor
         self._publisher = route_publisher
@@ -87,7 +80,6 @@ class NodeEvacuator:
             "could not move {}", self._attempt_actor_move, _MAX_CONCURRENT_MOVES, _RETRY_BACKOFF
         )
         self._is_flushing = False
-        self._dedicated_slots = asyncio.Semaphore(_MAX_CONCURRENT_OWN_PROCESS_ACTOR_MOVES)
         self.primary_moves_done_event = asyncio.Event()
         self.primary_moves_done_event.set()
 
@@ -126,10 +118,12 @@ class NodeEvacuator:
         """
         self._nodes_by_actor, self._on_attempt = actors, moved
         # A move that has failed does not hold up the later ones.
-        unfailed = {*actors, *self._lane.pending} - self._lane.errors.keys()
+        unfailed = [one for one in {*actors, *self._lane.pending} if not self.problem_of(one)]
         stage = min(map(_evacuation_order_of_actor, unfailed), default=math.inf)
         for actor in actors:
-            if actor not in self._lane.pending and _evacuation_order_of_actor(actor) <= stage:
+            if self._is_left_to_placer(actor):
+                self._placer.reconsider()
+            elif actor not in self._lane.pending and _evacuation_order_of_actor(actor) <= stage:
                 self._lane.add(actor)
         if stage <= _evacuation_order_of_actor(REGISTRY_ACTOR_NAME):
             self.primary_moves_done_event.clear()
@@ -139,7 +133,16 @@ class NodeEvacuator:
     def problem_of(self, actor: str) -> str:
         """Return why the last attempt to move an actor failed, or ""."""
         why = self._lane.errors.get(actor, "")
-        return why and f"could not move {actor_display_name(actor)}: {why}"
+        return (
+            f"could not move {actor_display_name(actor)}: {why}" if why else self._placer.drain_problem(actor)
+        )
+
+    def _is_left_to_placer(self, actor: str) -> bool:
+        """Return whether the actor is a process whose guests the `Placer` moves."""
+        if is_host(actor):
+            return actor in self._host_pool.host_names and self._host_pool[actor].is_draining
+        entry = self._databases.find_active_database(database_of_actor(actor))
+        return entry is not None and actor in entry.processes_by_actor.values()
 
     async def _attempt_actor_move(self, actor: str) -> None:
         try:
@@ -150,10 +153,16 @@ class NodeEvacuator:
             self._on_attempt()
 
     async def _move_actor(self, actor: str, node: str) -> None:
-        if actor.startswith(HOST_ACTOR_NAME_PREFIX):
-            await self._evacuate_and_stop_host(self._host_pool[actor])
-        elif (await self._cluster.actor_process_state(actor)).node != node:
+        if (await self._cluster.actor_process_state(actor)).node != node:
             return
+        if is_host(actor):
+            if not self._node_monitor.has_node_in(allowed := self._host_pool[actor].group.allowed_regions):
+                raise Unreachable(
+                    f"its data must stay in {', '.join(allowed)}", "raylite has no other node there"
+                )
+            await self._locations.look_up(actor)
+        elif is_primary_or_replica(actor):
+            self._reconciler.stop_unless_wanted((actor,))
         elif actor == ROUTING_ACTOR_NAME:
             await self._cluster.replace_routing_actor()
             await self._publisher.publish()
@@ -161,9 +170,6 @@ class NodeEvacuator:
             await self._move_registry(node)
         elif actor == STANDBY_ACTOR_NAME:
             await self._cluster.kill_actor(actor)  # `StandbyKeeper` starts the next one
-        elif is_primary_or_replica(actor):
-            async with self._dedicated_slots:
-                await self._move_dedicated_actor(actor, node)
         else:
             region = next((one.region for one in await self._node_monitor.live_nodes() if one.id == node), "")
             await self._cluster.move_gateway(
@@ -178,32 +184,6 @@ class NodeEvacuator:
         await self._databases.finish_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS)
         log.write_log_event(log.LogEvent("state", f"moving the registry off node {node[:8]}"))
         await self._cluster.move_registry(ROUTING_ACTOR_NAME, node)
-
-    def _check_has_other_node(self, allowed_regions: Sequence[str]) -> None:
-        if not self._node_monitor.has_node_in(allowed_regions):
-            raise Unreachable(
-                f"its data must stay in {', '.join(allowed_regions)}", "raylite has no other node there"
-            )
-
-    async def _move_dedicated_actor(self, actor: str, node: str) -> None:
-        def is_wanted(_: object) -> bool:
-            return node in self._node_monitor.draining_node_ids  # the drain may have been undone meanwhile
-
-        entry = self._databases.find_active_database(database_of_actor(actor))
-        if entry is None or entry.processes_by_actor.get(actor) != actor:
-            self._reconciler.stop_unless_wanted((actor,))
-            return
-        self._check_has_other_node(entry.allowed_regions)
-        nodes = await self._locations.healthy_nodes()
-        await self._placer.move_dedicated_actor(entry, actor, nodes, Urgency.PLANNED, is_wanted)
-
-    async def _evacuate_and_stop_host(self, host: HostSupervisor) -> None:
-        self._check_has_other_node(host.group.allowed_regions)
-        if host.is_draining:
-            await self._mover.move_guests(host)
-            await self._host_pool.stop_if_empty(host.name)
-        else:
-            await self._locations.look_up(host.name)
 
 
 def _evacuation_order_of_actor(actor: str) -> int:

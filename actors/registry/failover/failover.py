@@ -10,7 +10,6 @@ from typing import Final
 
 from raylite.actors.registry.catalogue.awake import primary_config, region_of_replica
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
-from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.hosts import Destination, HostPool
 from raylite.actors.registry.placement.moves import DatabaseMover, in_batches
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
@@ -58,7 +57,6 @@ class Failover:
         hosts: HostPool,
         reconciler: DatabaseActorReconciler,
         mover: DatabaseMover,
-        balancer: PlacementBalancer,
         publisher: RoutePublisher,
         queue: WorkQueue,
     ) -> None:
@@ -69,7 +67,6 @@ class Failover:
         self._hosts = hosts
         self._reconciler = reconciler
         self._mover = mover
-        self._balancer = balancer
         self._publisher = publisher
         self._failing_since: dict[tuple[str, str], float] = {}
         self._left_failing_process = BoundedStringKeyCache[tuple[str, float]](_MAX_SUSPECT_DATABASES)
@@ -248,10 +245,9 @@ class Failover:
             new_process = Destination(node=self._hosts[to.host].node)  # it could end a host too
             to = new_process if await self._locations.is_head_up([new_process.node]) else to
         async with contextlib.nullcontext() if to.host else self._process_starts:
-            with self._balancer.displacing(entry):
-                has_moved = await self._mover.move(
-                    entry, actor, to, decision.urgency, lambda now: bool(self._decide(now, {}))
-                )
+            has_moved = await self._mover.move(
+                entry, actor, to, decision.urgency, lambda now: bool(self._decide(now, {}))
+            )
         if has_moved:
             self._record_failover(entry, node, trouble, to.host or f"node {to.node[:8]}", decision)
         return has_moved

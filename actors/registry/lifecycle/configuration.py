@@ -11,7 +11,6 @@ from raylite.actors.registry.dispatch import Needs, handles
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.lifecycle.creation import DatabaseCreator
 from raylite.actors.registry.lifecycle.relocation import Relocator
-from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.policies.placement import location
@@ -37,7 +36,6 @@ class DatabaseConfigurator:
         node_monitor: FollowerNodeMonitor,
         reconciler: DatabaseActorReconciler,
         publisher: RoutePublisher,
-        balancer: PlacementBalancer,
         relocator: Relocator,
         settings: Settings,
     ) -> None:
@@ -46,7 +44,6 @@ class DatabaseConfigurator:
         self._node_monitor = node_monitor
         self._reconciler = reconciler
         self._publisher = publisher
-        self._balancer = balancer
         self._relocator = relocator
         self._settings = settings
 
@@ -75,7 +72,6 @@ class DatabaseConfigurator:
             entry = await self._databases.get(name, operation.database_id)
             await self._databases.commit_entry(replace(entry, placement_mode=mode.value))
         self._publisher.mark_route_changed(name)
-        self._balancer.schedule_placement_check(name)
 
     @handles(SetLimits, Needs.CURRENT_SYSTEM)
     async def set_limits(self, operation: SetLimits) -> DatabaseLimits:
@@ -112,8 +108,6 @@ class DatabaseConfigurator:
                 )
         async with self._databases.lock_database_name(name):
             entry = await self._databases.get(name, operation.database_id)
-            # The relocator waits for the lock, and so also sees a commit that is in doubt.
-            self._relocator.schedule(name)
             await self._databases.commit_entry(
                 replace(
                     entry,

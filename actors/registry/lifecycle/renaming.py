@@ -8,8 +8,6 @@ import msgspec
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.dispatch import Needs, handles
-from raylite.actors.registry.lifecycle.relocation import Relocator
-from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
@@ -31,8 +29,6 @@ class DatabaseRenamer:
         reconciler: DatabaseActorReconciler,
         mover: DatabaseMover,
         locations: ActorLocations,
-        balancer: PlacementBalancer,
-        relocator: Relocator,
         publisher: RoutePublisher,
         settings: Settings,
     ) -> None:
@@ -40,8 +36,6 @@ class DatabaseRenamer:
         self._reconciler = reconciler
         self._mover = mover
         self._locations = locations
-        self._balancer = balancer
-        self._relocator = relocator
         self._publisher = publisher
         self._settings = settings
 
@@ -68,9 +62,8 @@ class DatabaseRenamer:
                 await self._databases.rename(entry, renamed)
             finally:
                 # Whichever name the database has now, its work continues once the locks are free.
-                self._continue_work(entry, name)
-                self._continue_work(entry, new_name)
-            self._locations.displaced.pop(name, None)
+                self._reconciler.schedule_reconcile(name)
+                self._reconciler.schedule_reconcile(new_name)
             for one in (name, new_name):
                 with contextlib.suppress(Error):  # it goes on in the background
                     await self._reconciler.reconcile(one, replicas=False)
@@ -93,14 +86,6 @@ class DatabaseRenamer:
             await self._reconciler.stop_primary(entry.name)
         except Unreachable as error:
             raise NotChanged(refusal, error.summary) from error
-
-    def _continue_work(self, entry: DatabaseEntry, name: str) -> None:
-        self._reconciler.schedule_reconcile(name)
-        if entry.name in self._locations.displaced:
-            self._balancer.promote_later(name)
-        self._balancer.schedule_placement_check(name)
-        if entry.moving_to:
-            self._relocator.schedule(name)
 
 
 def _with_name(entry: DatabaseEntry, name: str) -> DatabaseEntry:

@@ -299,14 +299,6 @@ class HostPool:
         }
         return [one for one, cost in costs.items() if cost == min(costs.values())]
 
-    def steady_hosts(self, allowed_regions: tuple[str, ...] | None = None) -> list[HostActorOccupancy]:
-        """Return the available hosts that do not keep restarting, optionally only those of one residency rule."""
-        return [
-            host.actor_count_and_capacity
-            for _, host in sorted(self._supervisors.items())
-            if host.is_available and not host.fault and allowed_regions in (None, host.group.allowed_regions)
-        ]
-
     def has_room_in(self, host: str) -> bool:
         """Return whether a host runs on a healthy node, and can take a guest now."""
         return (

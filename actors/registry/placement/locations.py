@@ -15,11 +15,12 @@ from raylite.actors.registry.supervision.node_watch import NodeWatch
 from raylite.policies.failover import NodeReport, NodeState
 from raylite.policies.placement import actors
 from raylite.policies.placement.actors import Wish
+from raylite.policies.placement.units import Standing
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.standby import NodeLosses
-from raylite.protocol.system import Node, Settings
+from raylite.protocol.system import Node, NodeSuitability, Settings
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
@@ -29,6 +30,8 @@ ResultT = TypeVar("ResultT")
 _LOSS_CHECK_SECONDS: Final = 0.1
 _SUSPECT_SECONDS: Final = 60.0
 """Time for which a node on which a primary has failed is the last choice for others."""
+_DISPLACED_SECONDS: Final = 12.0
+"""Time after which a database gets its dedicated actors back. Until then, a failover or a drain needs the CPUs."""
 _FORGET_LOSSES_SECONDS: Final = 2 * actors.MAX_PROBATION_SECONDS
 
 
@@ -40,7 +43,7 @@ class ActorLocations:
     Attributes:
         nodes: The node of each actor. Each `Supervisor` maintains the entry of its actor.
         failures: When a database recently failed on a node, by node and database.
-        displaced: The databases that an outage or a drain has put in hosts, and when each gets dedicated actors.
+        displaced: When each database that an outage or a move has put in a host gets dedicated actors, by id.
     """
 
     def __init__(
@@ -56,6 +59,10 @@ class ActorLocations:
         self.displaced: dict[str, float] = {}
         self._losses: Counter[str] = Counter()
         self._working_since: dict[str, float] = {}
+
+    def displace(self, database_id: str) -> None:
+        """Record that a database runs in a host, but is to get its dedicated actors back."""
+        self.displaced[database_id] = boottime() + _DISPLACED_SECONDS
 
     def node_of(self, entry: DatabaseEntry, actor: str) -> str:
         """Return the node of a database's primary or replica, or "" if it is not known."""
@@ -217,6 +224,31 @@ class ActorLocations:
         """Return the healthy nodes that have worked for long enough to take actors that serve well elsewhere."""
         nodes, suspect = await self.healthy_nodes(), self.suspect_nodes
         return [one for one in nodes if one.id not in suspect and not self._is_on_probation(one.id)]
+
+    @property
+    def draining_nodes(self) -> frozenset[str]:
+        return self._monitor.draining_node_ids
+
+    async def standings(self) -> dict[Node, Standing]:
+        """Return the draining nodes, and those that may take actors. A follower shows that a node works."""
+        held = {site.node for site in self._monitor.follower_locations}
+        settled, suspect = await self.settled_nodes(), self.suspect_nodes
+
+        def standing(node: Node) -> Standing:
+            if self.watch.has_failed(node.id):
+                return Standing.FAILED
+            if node.id in suspect:
+                return Standing.SUSPECT
+            return Standing.SETTLED if node in settled else Standing.NEW
+
+        usable = await self.usable_nodes()
+        found = {
+            one: standing(one)
+            for one in usable
+            if one.id in held and one.suitability < NodeSuitability.EXCLUDED
+        }
+        draining = (self._monitor.last_live_nodes[one] for one in sorted(self.draining_nodes) if usable)
+        return found | dict.fromkeys(draining, Standing.DRAINING)
 
     def informed(self, wish: Wish) -> Wish:
         """Return the wish with the nodes that are known not to work."""

@@ -25,14 +25,13 @@ from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.actors.replica.replica import Replica
 from raylite.policies.failover import Urgency
-from raylite.policies.placement.actors import database_wish
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.health import Fault, Readiness
 from raylite.protocol.hosting import GUESTS_PER_MESSAGE
 from raylite.protocol.jurisdictions import id_suffix_of
-from raylite.protocol.system import database_of_actor, primary_actor_name
+from raylite.protocol.system import primary_actor_name
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import Cluster
 
@@ -42,8 +41,6 @@ _PRIMARY_DRAIN_RETRY_SECONDS: Final = 1.0
 """Pause between two attempts to drain a primary. It is longer than a client's longest pause between retries."""
 _REPLICA_DRAIN_SECONDS: Final = 2.0
 """Time that an optional move waits for a replica's transactions, before it ends them."""
-MAX_CONCURRENT_GUEST_MOVES: Final = 16
-"""Limit on the running guests that leave a host, or that the placer moves, at a time."""
 
 HostChooser = Callable[[DatabaseEntry], Awaitable[str]]
 
@@ -72,7 +69,6 @@ class DatabaseMover:
         self._hosts = hosts
         self._locations = locations
         self._cluster = cluster
-        self._guest_slots = asyncio.Semaphore(MAX_CONCURRENT_GUEST_MOVES)
 
     async def move(  # noqa: PLR0912 - the order of the steps is the point
         self,
@@ -218,45 +214,6 @@ class DatabaseMover:
 
     def _may_move_in_batch(self, entry: DatabaseEntry, source: HostSupervisor) -> bool:
         return entry.primary_process == source.name and self._reconciler.has_only_hosted_primary(entry)
-
-    async def move_guests(self, host: HostSupervisor, node: str = "") -> None:
-        """Empty a host that is about to stop, the busiest guest first. Then raise the first `Error`, if any."""
-        errors: list[Error] = []
-
-        async def move(actor: str) -> None:
-            try:
-                async with self._guest_slots:
-                    entry = self._databases.find_active_database(database_of_actor(actor))
-                    if entry and entry.hosts_by_actor.get(actor) == host.name and host.is_about_to_stop:
-                        await self._move_guest(entry, actor, host, node)
-            except Error as error:
-                errors.append(error)
-
-        async def choose_host(entry: DatabaseEntry) -> str:
-            actor = primary_actor_name(entry.name)
-            return await self._hosts.choose_host(actor, database_wish(entry, actor)._replace(node=node))
-
-        # A failed host may still serve, so each of its guests gets the chance to drain.
-        guests = self._databases.awake_databases.actors_assigned_to_host(host.name)
-        for batch in () if host.is_out_of_order else in_batches(map(database_of_actor, guests)):
-            if host.is_about_to_stop:
-                with contextlib.suppress(Error):  # the single moves report it
-                    await self.move_together(host, batch, choose_host)
-        rates = dict(host.report.busiest_actor_query_rates if host.report else ())
-        guests = self._databases.awake_databases.actors_assigned_to_host(host.name)
-        await asyncio.gather(*map(move, sorted(guests, key=lambda one: -rates.get(one, 0.0))))
-        if errors:
-            raise errors[0]
-
-    async def _move_guest(self, entry: DatabaseEntry, actor: str, host: HostSupervisor, node: str) -> None:
-        wish = database_wish(entry, actor)._replace(node=node)
-        if actor == primary_actor_name(entry.name) or await self._hosts.choose_region(wish) == wish.region:
-            to = Destination(await self._hosts.choose_host(actor, wish))
-            await self.move(entry, actor, to, Urgency.PLANNED, lambda _: host.is_about_to_stop)
-        else:
-            async with self._databases.lock_and_get_current_entry(entry) as current:
-                if current.hosts_by_actor.get(actor) == host.name:
-                    await self._reconciler.close_hosted_replica(current, actor)
 
     def _after_move(
         self, entry: DatabaseEntry, actor: str, to: Destination, urgency: Urgency

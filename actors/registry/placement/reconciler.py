@@ -264,7 +264,6 @@ class DatabaseActorReconciler:
         actor = primary_actor_name(entry.name)
         entry = entry_with_added_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE)
         host = ""
-        self._locations.displaced.pop(entry.name, None)  # of an earlier wake, or of a deleted namesake
         mode = effective_placement_mode(entry.placement_mode, self._config)
         is_dedicated = await self._should_wake_in_dedicated_actors(mode, len(nodes), briefly=briefly)
         # In an outage, the caller may have waited for the standby already, and a new process takes seconds more.
@@ -283,8 +282,8 @@ class DatabaseActorReconciler:
         entry = entry.with_host_actor_assignments({actor: host} if host else {})
         with self._awake.reserve_slot(entry.primary_process):
             yield entry
-        if is_displaced and host and mode is PlacementMode.AUTO:
-            self._locations.displaced[entry.name] = 0.0
+        if is_displaced and host:
+            self._locations.displace(entry.database_id)
 
     async def _should_wake_in_dedicated_actors(
         self, mode: PlacementMode, nodes: int, *, briefly: bool

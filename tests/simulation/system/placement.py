@@ -6,7 +6,6 @@ import asyncio
 
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.registry.placement import balancer
 from raylite.policies.placement import hosts as host_placement
 from raylite.protocol.config import Config
 from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
@@ -46,6 +45,4 @@ async def created(driver, name, replication="disabled", placement="auto"):
 
 def one_slot():
     """Give the whole system one dedicated slot, instead of at least one per node."""
-    host_placement.max_databases_with_own_actors = balancer.max_databases_with_own_actors = (
-        lambda config, nodes: 1
-    )
+    host_placement.max_databases_with_own_actors = lambda config, nodes: 1

@@ -205,7 +205,9 @@ def test_a_blocked_move_reports_why_and_finishes_later():
         system.bucket.error = NotAllowed("reading the bucket", "")
         with pytest.raises(OutcomeUnknown, match="reading the bucket"):
             await database.move("weur")
-        assert "the move of database 'shop'" in str((await driver.peers.call("registry", "status")).problems)
+        assert "could not move to its new region" in str(
+            (await driver.peers.call("registry", "status")).problems
+        )
         await insert(database, 1)
         system.bucket.error = None
         await database.move("weur")

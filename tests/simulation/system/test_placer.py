@@ -13,7 +13,7 @@ from tests.simulation.system.world import Tenant
 
 from raylite.actors.cluster import launch, ray_calls
 from raylite.actors.host.host import Host
-from raylite.actors.registry.placement.placer import Placer
+from raylite.actors.registry.placement import placer
 from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.hosts import HostActorOccupancy
 from raylite.protocol import limits
@@ -117,7 +117,8 @@ def test_wake_after_the_loss_of_another_node_waits_for_no_process_and_gets_one_l
                 await asyncio.gather(one.use(tenant, "weur"), asyncio.sleep(2))
         assert one.region_of(tenant.primary) == "weur"
 
-    monkeypatch.setattr(Placer, "place_databases", lambda _: asyncio.sleep(600))  # as for a large fleet
+    # The return of a large fleet keeps this lane busy for minutes.
+    monkeypatch.setattr(placer.Placer, "_make_optional_pass", lambda _: asyncio.sleep(0))
     run(case, [Tenant("asleep", "weur", placement, "disabled", users=())], world.WAKES, config=Config())
 
 
@@ -180,6 +181,17 @@ def test_routing_actor_leaves_the_region_of_the_standby():
         assert one.region_of(STANDBY_ACTOR_NAME) == region
 
     run(case, hosted("enam"), world.SERVES)
+
+
+def test_idle_pass_decides_once_for_all_tenants_of_a_host(monkeypatch):
+    async def case(one):
+        decided = []
+        monkeypatch.setattr(placer, "decide_move", lambda unit, _: decided.append(unit))
+        await asyncio.sleep(placer.PLACEMENT_INTERVAL_SECONDS + 1)
+        assert 0 < len(decided) < len(one.tenants)
+        assert len({*decided}) == 1
+
+    run(case, [Tenant(f"db-{n}", "apac", "auto", "disabled", ["apac"]) for n in range(8)], world.SETTINGS)
 
 
 def test_stopped_primary_is_restarted():

@@ -9,8 +9,7 @@ from tests.simulation.system.sleep import leave_guests_awake
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.placement import hosts, supervisor
-from raylite.actors.registry.placement.placer import Placer
-from raylite.policies.placement import actors, followers
+from raylite.policies.placement import actors, followers, units
 
 pytestmark = pytest.mark.release
 
@@ -34,7 +33,7 @@ def wake_stays_in_its_region(patch):
 
 
 def dedicated_actors_stay(patch):
-    patch.setattr(Placer, "_misplaced_actor", lambda *_: "")
+    patch.setattr(units, "_better_node", lambda *_: None)
 
 
 def actors_report_their_intended_region(patch):

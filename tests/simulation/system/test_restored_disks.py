@@ -81,7 +81,7 @@ def test_closed_database_is_not_moved_away_from_the_only_evidence(cause):
             shop.system.end(name)
         await asyncio.sleep(limits.RESTART_WAIT_SECONDS + 5)
         if cause == "demotion":
-            hosts = shop.system.service(REGISTRY_ACTOR_NAME)._balancer._hosts
+            hosts = shop.system.service(REGISTRY_ACTOR_NAME)._host_pool
             elsewhere = next(one for one in hosts.host_names if hosts[one].node != node)
             hosts.choose_host = lambda *_: asyncio.sleep(0, elsewhere)
             await shop.driver.peers.registry.perform(SetPlacement("shared", database="shop"))

@@ -171,20 +171,21 @@ def test_drain_opens_no_unopened_tenant(opens):
         await fleet.restart_hosts()
         opens.clear()
         host = fleet.host_of("fleet-0")
-        mover = fleet.system.service(REGISTRY_ACTOR_NAME)._placer._mover
-        supervisor = fleet.system.service(REGISTRY_ACTOR_NAME)._host_pool[host.name]
+        registry = fleet.system.service(REGISTRY_ACTOR_NAME)
+        supervisor = registry._host_pool[host.name]
         supervisor.stuck_actors = ("primary:other",)
-        registry = fleet.system.actors[REGISTRY_ACTOR_NAME]
         fleet.system.bucket.error = Unreachable("the bucket", "it is away")
-        with pytest.raises(Unreachable):
-            await fleet.system.run_in(registry, asyncio.ensure_future, mover.move_guests(supervisor))
+        await until(lambda: "it is away" in registry._placer.drain_problem(host.name))
         assert fleet.host_of("fleet-0") is host, "it stays with its file"
+        supervisor.stuck_actors = ()
+        await until(lambda: not registry._placer._leaving.pending)
         fleet.system.bucket.error = None
         await asyncio.sleep(2 * SETTLE_SECONDS)
         await fleet.restart_hosts()
         opens.clear()
         supervisor.stuck_actors = ("primary:other",)
-        await fleet.system.run_in(registry, asyncio.ensure_future, mover.move_guests(supervisor))
+        await until(lambda: not registry._awake.actors_assigned_to_host(host.name))
+        await asyncio.sleep(1)
         left = fleet.system.service(host.name).guest_supervisor
         assert (len(left), fleet.count_in("enam"), opens) == (0, 6, {})
         assert await fleet.rows("fleet-0") == [0]
