@@ -286,6 +286,14 @@ class Catalogue:
         assert isinstance(count, int), "a count is an integer"
         return count
 
+    async def has_regional_database_using(self, region: str, followers: Collection[str]) -> bool:
+        """Return whether one of the followers is a member of a database whose followers belong in `region`."""
+        condition, values = _has_follower_sql_condition(followers)
+        select = (
+            f"SELECT 1 FROM databases WHERE durability = 'region' AND region = ? AND ({condition}) LIMIT 1"
+        )
+        return bool(await self.run_statement(select, region, *values))
+
     async def moving_database_names(self) -> list[str]:
         """Return the databases that have an unfinished move."""
         return [

@@ -110,11 +110,16 @@ class _Pass:
         layout = [site for site in sites if site.follower in members]
         return len(layout) == len(members) and layout_strength(layout) < self.strongest[within]
 
+    def has_strayed(self, members: Collection[str], within: tuple[str, ...]) -> bool:
+        """Return whether all of a database's members are there, but one runs outside the regions `within`."""
+        layout = [site for site in self.goal.available if site.follower in members]
+        return len(layout) == len(members) and sites_in(layout, within) != layout
+
 
 class FollowerReconciler:
     """Replaces followers that drain or that an operator names, and spreads those that could survive more.
 
-    It also performs the repairs that `FollowerLogAudit` finds, so that one limit covers all of them.
+    It takes a regional database back to its region, and performs the repairs that `FollowerLogAudit` finds, so that one limit covers all of them.
 
     Attributes:
         last_error_message: Why the last pass did not finish, or "".
@@ -257,7 +262,7 @@ class FollowerReconciler:
                     "waiting for followers to start",
                     f"the other nodes have {len(goal.available)} of {limits.FOLLOWERS}",
                 )
-            if followers := [*goal.replacements, *crowded]:
+            if followers := [*goal.replacements, *crowded, *await self._find_stand_ins(goal)]:
                 await self._reconcile_databases_using(followers, work)
         except Error as error:
             work.error, work.problem = error, error.summary
@@ -279,6 +284,16 @@ class FollowerReconciler:
             {*goal.available} - self._replaced_by_operator
         )
         return not (work.error or work.is_waiting or has_changed or lacks_targets or goal.draining)
+
+    async def _find_stand_ins(self, goal: _Goal) -> list[str]:
+        """Return the followers that may hold a regional database of another region, although that has nodes."""
+        regions, catalogue = {site.region for site in goal.available}, self._databases.catalogue
+        found: set[str] = set()
+        for region in sorted(regions) if len(regions) > 1 else ():
+            outside = [site.follower for site in goal.available if site.region != region]
+            if await catalogue.has_regional_database_using(region, outside):
+                found.update(outside)
+        return sorted(found)
 
     async def _probe(self, site: FollowerLocation, work: _Pass) -> None:
         seconds = limits.ACTOR_STATUS_TIMEOUT_SECONDS
@@ -324,15 +339,28 @@ class FollowerReconciler:
         if swaps or not members or members.incoming or (entry and entry.moving_to):
             return swaps
         within = await self._bootstrapper.follower_regions(entry) if entry else ()
-        if not work.could_survive_more(names, within):
+        has_strayed = work.has_strayed(names, within)
+        if not (has_strayed or work.could_survive_more(names, within)):
             return ()
         if not work.has_probed:
             work.has_probed = True
             await asyncio.gather(*(self._probe(site, work) for site in work.goal.available))
-        usable = (site for site in work.responding if site.follower in work.targets or site.follower in names)
+        usable = sites_in(
+            (site for site in work.responding if site.follower in work.targets or site.follower in names),
+            within,
+        )
+        if has_strayed and len(usable) < limits.FOLLOWERS:
+            if usable and len(sites_in(work.goal.available, within)) < limits.FOLLOWERS:
+                await self._node_monitor.followers_within(within)  # starts more, which changes the goal
+            return ()
         database = entry or catalogue.config
         return plan_follower_swaps(
-            database.database_id, sites_in(usable, within), names, database.region, catalogue.settings.regions
+            database.database_id,
+            usable,
+            names,
+            database.region,
+            catalogue.settings.regions,
+            is_moving=has_strayed,
         )
 
     async def _reconcile_database(self, entry: DatabaseEntry | None, swaps: _Swaps, work: _Pass) -> None:

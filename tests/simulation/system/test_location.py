@@ -217,7 +217,8 @@ def test_a_blocked_move_reports_why_and_finishes_later():
 
 
 @pytest.mark.slow
-def test_a_regional_database_is_recovered_in_the_nearest_region_after_its_own_is_lost():
+@pytest.mark.parametrize("hibernates", [False, True], ids=["awake", "hibernating"])
+def test_a_regional_database_is_recovered_in_the_nearest_region_and_returns_to_its_own(hibernates):
     async def use(system, driver):
         database = await created(driver, "shop", REGIONAL, "apac")
         await insert(database, 1)
@@ -228,6 +229,15 @@ def test_a_regional_database_is_recovered_in_the_nearest_region_after_its_own_is
         await retried(lambda: driver.peers.registry.perform(RecoverDatabase("shop", gone)))
         assert await rows(database) == [1]
         assert follower_regions(system) == ["weur"] * 5
+        if hibernates:
+            await hibernate(system, driver, "shop")
+        for node in ("node-2", "node-5"):
+            system.power_on(node)
+        async with asyncio.timeout(90):
+            while {system.actors[one].node.region for one in await members(driver, "shop")} != {"apac"}:
+                await asyncio.sleep(1)
+        assert await rows(database) == [1]
+        await until(lambda: system.find("primary:shop") and primary_node(system).region == "apac", pause=0.5)
 
     used(use)
 
