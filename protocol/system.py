@@ -216,7 +216,8 @@ class RegistryStartArguments(msgspec.Struct, frozen=True):
         sites: The locations of the follower actors.
         goal: The number and kind of nodes that should run a follower.
         initial_registry_followers: The catalogue's original followers. Every data directory must record the same ones.
-        next_follower_number: The lowest N for which the name `follower:N` was unused at the system's start.
+        next_follower_number: The lowest N for which the name `follower:N` was unused at the system's start, or
+            a later one once a follower has been removed.
         options_revision: The revision under which the nodes store the retention and the config of `settings`.
     """
 

@@ -106,10 +106,12 @@ class RayCluster:
         await run_head_request(partial(_start_version_checking_actor, service, name, options, *arguments))
 
     async def start_followers(self, sites: Sequence[FollowerLocation]) -> None:
-        """Start each follower in `sites` on its node, unless its actor is already running."""
+        """Start each follower in `sites` on its node, unless it is running or has been removed."""
         running = await run_head_request(list_actor_names, "follower:")
-        for site in sites:
-            if site.follower not in running:
+        missing = [site for site in sites if site.follower not in running]
+        plan = await run_head_request(nodes.load_registry_start_args) if missing else None
+        for site in missing:
+            if plan is None or any(one.follower == site.follower for one in plan.sites):
                 await run_head_request(start_follower, site, self._settings, self._call_actor)
 
     async def kill_actor(self, actor: str) -> None:
@@ -177,6 +179,10 @@ class RayCluster:
             self._settings,
             start,
         )
+
+    async def remove_follower(self, follower: str) -> None:
+        await self.kill_actor(follower)
+        await run_head_request(nodes.remove_follower_location, follower)
 
     async def store_registry_members(self, members: Members) -> None:
         """Store in the GCS which followers currently replicate the catalogue's log."""

@@ -43,6 +43,7 @@ from raylite.protocol.system import (
     Node,
     RegistryStartArguments,
     SystemRecord,
+    parse_follower_number,
 )
 from raylite.runtime.platform.paths import node_data_directory
 from raylite.runtime.ports.cluster import ActorProcessState
@@ -401,6 +402,15 @@ def store_registry_members(members: Members) -> None:
 def store_follower_locations(sites: Sequence[FollowerLocation], goal: FollowerNodeCountTarget) -> None:
     """Record the followers' nodes and the target number of nodes, in the registry's start arguments in the GCS."""
     _update_registry_start_args(sites=tuple(sites), goal=goal)
+
+
+def remove_follower_location(follower: str) -> None:
+    """Remove a follower from the registry's start arguments in the GCS. Its number is not used again."""
+    if plan := load_registry_start_args():
+        _update_registry_start_args(
+            sites=tuple(site for site in plan.sites if site.follower != follower),
+            next_follower_number=max(plan.next_follower_number, parse_follower_number(follower) + 1),
+        )
 
 
 def _update_registry_start_args(**changes: object) -> None:

@@ -327,7 +327,8 @@ def scan_disks_and_start_followers(
     """
     plan = nodes.load_registry_start_args()
     assert plan is not None, "a registry is started with a plan"
-    sites = tuple({site.follower: site for site in (*sites, *plan.sites)}.values())
+    listed = {site.follower for site in plan.sites}
+    sites = tuple({site.follower: site for site in (*sites, *plan.sites) if site.follower in listed}.values())
     within = scope.extra_node_request.within_regions
     if settings.simulated_region_names:
         sites = add_simulated_followers(

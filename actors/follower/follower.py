@@ -20,7 +20,7 @@ from raylite.actors.follower.disk_space import DiskSpaceMonitor, is_nearly_full
 from raylite.actors.follower.erasure import JournalEraser
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.log_store import LogStore
-from raylite.actors.follower.ownership import JournalOwner
+from raylite.actors.follower.ownership import JournalOwner, delete_journal_files
 from raylite.actors.service.service import ActorService
 from raylite.actors.storage.directory import remove_oldest_directories
 from raylite.actors.storage.files import FileSystem, RealFileSystem
@@ -427,6 +427,16 @@ class Follower(ActorService):
         self._log_store = None  # a second stop must not close the descriptors again
         if logs is not None:
             logs.close()
+
+    async def delete_journal(self) -> None:
+        """Stop serving for good, and delete the journal. No database may use this follower. Safe to repeat."""
+        await self.stop()
+        try:
+            await threads.run_in_thread(
+                delete_journal_files, self._file_system or RealFileSystem(), self._journal_directory
+            )
+        except OSError as error:
+            raise self._disk_error(error) from error
 
     async def storage_problems(self) -> tuple[str, ...]:
         """Return the problems because of which the registry moves no logs here. A failing job is none of them."""

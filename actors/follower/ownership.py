@@ -16,6 +16,7 @@ from raylite.protocol.errors import Corrupt, ForeignDirectory, Unreachable
 
 LOCK_FILE = "lock"
 OWNER_FILE = "owner"
+QUARANTINE_FOLDER_NAME = "quarantine"
 SEGMENT_FILE_SUFFIX = ".journal"
 _TEMPORARY_OWNER_FILE = "owner.new"
 _MAX_OWNER_FILE_BYTES = 4096
@@ -41,6 +42,19 @@ def claim_journal_directory(files: FileSystem, directory: Path, owner: JournalOw
     """
     with translate_disk_full(directory):
         return _lock_and_check_owner(files, directory, owner, seconds)
+
+
+def delete_journal_files(files: FileSystem, directory: Path) -> None:
+    """Durably empty a closed journal's directory. The owner goes last, because segments without it are corrupt."""
+    names = files.list_directory(directory)
+    paths = [directory / name for name in names if name not in (OWNER_FILE, QUARANTINE_FOLDER_NAME)]
+    if QUARANTINE_FOLDER_NAME in names:
+        quarantine = directory / QUARANTINE_FOLDER_NAME
+        paths += [quarantine / name for name in files.list_directory(quarantine)]
+    for group in (paths, [directory / OWNER_FILE] * (OWNER_FILE in names)):
+        for path in group:
+            files.unlink(path)
+        files.sync_directory(directory)
 
 
 def _lock_and_check_owner(files: FileSystem, directory: Path, owner: JournalOwner, seconds: float) -> int:

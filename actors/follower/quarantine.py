@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.follower import checkpoint, segment
+from raylite.actors.follower.ownership import QUARANTINE_FOLDER_NAME
 from raylite.actors.storage.files import FileSystem, translate_disk_full
 from raylite.protocol import limits
 from raylite.runtime.platform import log
 
-QUARANTINE_FOLDER_NAME: Final = "quarantine"
 _QUARANTINED_FILE_NAME_PATTERN: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{8}\.(segment|checkpoint)")
 
 

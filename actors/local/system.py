@@ -448,6 +448,9 @@ class _LocalCluster:
     ) -> DiskScanResult:
         return DiskScanResult(tuple(sites))
 
+    async def remove_follower(self, follower: str) -> None:
+        raise AssertionError("a local system has no extra follower")
+
     async def store_registry_members(self, members: Members) -> None:
         """Do nothing. A local system always has the same five followers, so their names need not be stored."""
 

@@ -25,6 +25,7 @@ from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.actors.registry.dispatch import Dispatcher
 from raylite.actors.registry.draining.draining import DrainCoordinator
 from raylite.actors.registry.draining.evacuation import NodeEvacuator
+from raylite.actors.registry.draining.extra_followers import ExtraFollowers
 from raylite.actors.registry.erasure.eraser import Eraser
 from raylite.actors.registry.erasure.remains import Remains
 from raylite.actors.registry.failover.cluster_view import ClusterViewer
@@ -533,6 +534,15 @@ class Registry:
             self._usage_collector,
         ):
             part.start(queue)
+        if not self._settings.simulated_region_names:
+            ExtraFollowers(
+                self.catalogue_primary,
+                self._catalogue,
+                self._node_monitor,
+                self._follower_reconciler,
+                self._log_audit,
+                self._cluster,
+            ).start(queue)
 
     def _drop_deleted_logs_soon(self) -> None:
         self._data_remover.may_have_databases_to_drop = True

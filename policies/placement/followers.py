@@ -289,6 +289,33 @@ def follower_for_fault_tolerance(
     return (added,) if (after.nodes, after.regions) > (before.nodes, before.regions) else ()
 
 
+def find_extra_followers(
+    sites: Sequence[FollowerLocation], candidates: Iterable[str], region_sets: Collection[tuple[str, ...]]
+) -> list[str]:
+    """Return the candidates that share a node, and without which no database would survive less.
+
+    Args:
+        sites: The working followers.
+        candidates: Some of them, in the order in which they should go.
+        region_sets: The regions to which some database's followers are confined.
+    """
+
+    def strengths(group: Sequence[FollowerLocation]) -> list[LayoutStrength]:
+        confined = ([site for site in group if site.region in regions] for regions in region_sets)
+        return [layout_strength(strongest_layout(one)) for one in (group, *confined)]
+
+    kept, found = [*sites], []
+    wanted = strengths(kept)
+    if not all(one.followers for one in wanted):  # some other region stands in for that one
+        return []
+    for follower in candidates:
+        rest = [site for site in kept if site.follower != follower]
+        if {site.node for site in rest} == {site.node for site in kept} and strengths(rest) == wanted:
+            kept = rest
+            found.append(follower)
+    return found
+
+
 def survival(members: Sequence[FollowerLocation]) -> Survival:
     """Return what a database survives whose live followers are at these locations."""
     losses = [

@@ -128,6 +128,9 @@ class Cluster(Protocol):
             scope: The nodes to scan besides those that already run a follower.
         """
 
+    async def remove_follower(self, follower: str) -> None:
+        """End a follower that has no journal any more, so that no later scan starts it."""
+
     async def store_registry_members(self, members: Members) -> None:
         """Record which followers hold the catalogue's log, so that a starting registry contacts them first."""
 

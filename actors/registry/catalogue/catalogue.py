@@ -373,6 +373,20 @@ class Catalogue:
         )
         return [_decode_tombstone(row) for row in rows]
 
+    async def forget_follower(self, follower: str) -> None:
+        """Record that a follower has no data any more, so that no deletion or erasure waits for it."""
+        condition, values = _has_follower_sql_condition([follower])
+        select = f"SELECT id, members, deleted_us FROM deleted WHERE {condition} LIMIT ?"
+        while rows := await self.run_statement(select, *values, limits.CATALOGUE_ROWS_PER_QUERY):
+            updates = []
+            for one in map(_decode_tombstone, rows):
+                sets = one.members.voting_sets if one.members else ()
+                rest = Members(*(tuple(it for it in some if it.follower != follower) for some in sets))
+                update = "UPDATE deleted SET members = ? WHERE id = ?"
+                updates.append(Statement(update, (_encode_members(rest), one.database_id)))
+            await self.run_statements(*updates)
+        await self.run_statement("DELETE FROM erasure_steps WHERE place = ?", follower)
+
     async def mark_dropped_by_followers(self, database_id: str) -> None:
         """Record that all followers have dropped a deleted database."""
         await self.run_statement("UPDATE deleted SET told = 1 WHERE id = ?", database_id)

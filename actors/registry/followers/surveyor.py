@@ -45,6 +45,7 @@ class FollowerNodeMonitor:
     Attributes:
         follower_locations: The current or last location of each follower.
         followers_stopped_by_drain: The followers that a drain has stopped, or is about to stop.
+        extra_followers: The followers that are to be removed, because their nodes have others that suffice.
         restarting_node_ids: The draining nodes that keep their followers.
     """
 
@@ -57,6 +58,7 @@ class FollowerNodeMonitor:
     ) -> None:
         self.follower_locations = tuple(sites)
         self.followers_stopped_by_drain: set[str] = set()
+        self.extra_followers: frozenset[str] = frozenset()
         self.restarting_node_ids: tuple[str, ...] = ()
         self._initial_node_ids: frozenset[str] = frozenset()
         self._absent_by_empty_node: dict[str, set[str]] = {}
@@ -151,7 +153,20 @@ class FollowerNodeMonitor:
         """Return the locations of the followers that may join a database. Their nodes are alive and not draining."""
         present = await self.followers_on_live_nodes(cached=cached)
         draining = self.draining_node_ids
-        return tuple(site for site in present if site.node not in draining)
+        return tuple(
+            site
+            for site in present
+            if site.node not in draining and site.follower not in self.extra_followers
+        )
+
+    async def remove_follower(self, follower: str) -> None:
+        """End a follower that has deleted its journal, and forget it. Raises an `Error`."""
+        async with self._disk_scan_lock:
+            await self._cluster.remove_follower(follower)
+            self.follower_locations = tuple(
+                site for site in self.follower_locations if site.follower != follower
+            )
+            self.extra_followers -= {follower}
 
     async def expand_followers_to_more_nodes(
         self, region_sets: Collection[tuple[str, ...]] = ()
@@ -199,6 +214,7 @@ class FollowerNodeMonitor:
         """Return the available followers in `regions`, or all for (). First start more there if they are too few."""
         found = sites_in(await self.available_follower_locations(cached=cached), regions)
         if regions and len(found) < limits.FOLLOWERS:
+            self.extra_followers = frozenset()
             usable = [
                 *await self.regions(),
                 *(node.region for node in self._usable_nodes_without_followers()),

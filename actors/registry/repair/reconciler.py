@@ -70,6 +70,7 @@ class _Goal(NamedTuple):
     """The inputs of a pass. The pass starts again when they change."""
 
     available: tuple[FollowerLocation, ...]
+    extra: frozenset[str]
     draining: tuple[str, ...]
     requests: tuple[RepairRequest, ...]
 
@@ -111,15 +112,17 @@ class _Pass:
         return len(layout) == len(members) and layout_strength(layout) < self.strongest[within]
 
     def has_strayed(self, members: Collection[str], within: tuple[str, ...]) -> bool:
-        """Return whether all of a database's members are there, but one runs outside the regions `within`."""
+        """Return whether all of a database's members are there, but one is extra or outside the regions `within`."""
         layout = [site for site in self.goal.available if site.follower in members]
-        return len(layout) == len(members) and sites_in(layout, within) != layout
+        extra = self.goal.extra.intersection(members)
+        return len(layout) + len(extra) == len(members) and len(sites_in(layout, within)) < len(members)
 
 
 class FollowerReconciler:
     """Replaces followers that drain or that an operator names, and spreads those that could survive more.
 
-    It takes a regional database back to its region, and performs the repairs that `FollowerLogAudit` finds, so that one limit covers all of them.
+    It takes a regional database back to its region, and performs the repairs that `FollowerLogAudit` finds, so that
+    one limit covers all of them.
 
     Attributes:
         last_error_message: Why the last pass did not finish, or "".
@@ -248,7 +251,7 @@ class FollowerReconciler:
 
     async def _current_goal(self) -> _Goal:
         available = await self._node_monitor.available_follower_locations(cached=True)
-        return _Goal(available, self._draining, self._requests.pending())
+        return _Goal(available, self._node_monitor.extra_followers, self._draining, self._requests.pending())
 
     async def _make_pass(self, goal: _Goal) -> bool:
         """Reconcile every database once, and answer the goal's requests. Return whether no work is left."""
@@ -262,7 +265,12 @@ class FollowerReconciler:
                     "waiting for followers to start",
                     f"the other nodes have {len(goal.available)} of {limits.FOLLOWERS}",
                 )
-            if followers := [*goal.replacements, *crowded, *await self._find_stand_ins(goal)]:
+            if followers := [
+                *goal.replacements,
+                *crowded,
+                *sorted(goal.extra),
+                *await self._find_stand_ins(goal),
+            ]:
                 await self._reconcile_databases_using(followers, work)
         except Error as error:
             work.error, work.problem = error, error.summary

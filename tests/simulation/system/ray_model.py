@@ -579,6 +579,8 @@ class RaySystem(System):
             self.note(f"{handle.holder.name} kills {actor.name} on {actor.node.name}")
             self._record_death(actor, "RAY_KILL")
             handle.state = actor.state
+            if actor.name in self.journals and not self.has_journal(actor.name):
+                del self.journals[actor.name]
             end = partial(
                 self._later, self._one_way(self.head.name, actor.node.name), self._end_process, actor, ""
             )

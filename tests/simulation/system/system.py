@@ -274,6 +274,10 @@ class System:
 
         self.begin(name, make, self.nodes[node])
 
+    def has_journal(self, follower: str) -> bool:
+        """Return whether a follower with a disk of its own has any file there."""
+        return bool(self.disks[follower]._names)
+
     def start_registry(self, avoid: str = "", preferred: str = "") -> None:
         sites = tuple(self.sites)
 
@@ -759,6 +763,10 @@ class SimulatedCluster:
             used[node] += 1
             # Every follower that has ever run has a disk, so this number is unused.
             self._system.start_follower(node, follower_actor_name(len(self._system.disks)))
+
+    async def remove_follower(self, follower: str) -> None:
+        await self._system.reach_head()
+        self._system.end(follower)
 
     async def store_registry_members(self, members: Members) -> None:
         self._system.members = members

@@ -19,14 +19,14 @@ from tests.simulation.system.drains import (
     writing,
 )
 from tests.simulation.system.helpers import insert, rows, until, used
-from tests.simulation.system.placement import ask, created
+from tests.simulation.system.placement import ask, created, registry_status
 
 from raylite.actors.cold import prefetch
 from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
-from raylite.protocol.operations import SetReadReplication
+from raylite.protocol.operations import DeleteDatabase, EraseDatabase, SetReadReplication
 from raylite.protocol.status import DrainStatus
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 from raylite.runtime.ports.registry import GetOverview, LookUp, StartDrain, UndoDrain
@@ -147,6 +147,39 @@ def test_nodes_drain_down_to_the_last_which_is_refused_and_undo_brings_one_back(
             await ask(driver, UndoDrain(NODE))
 
     used(use)
+
+
+def test_extra_follower_is_removed_once_its_node_no_longer_needs_it():
+    async def use(system, driver):
+        *busy, idle, _ = await populated(
+            system, driver, a="shared", b="dedicated", idle="shared", gone="shared"
+        )
+        await start_drain(driver, NODE)
+        await drained(driver)
+        (node,) = [
+            name for name in system.nodes if sum("follower" in one for one in on_node(system, name)) == 2
+        ]
+        await hibernate(system, driver, "idle")
+        await ask(driver, DeleteDatabase(database="gone"))
+        await asyncio.sleep(2 * limits.ACTOR_START_TIMEOUT_SECONDS)
+        both = {one for one in on_node(system, node) if "follower" in one}
+        assert len(both) == 2, "four nodes need five followers"
+
+        async with writing(*busy):
+            await ask(driver, UndoDrain(NODE))
+            await until(lambda: both - system.actors.keys(), 120, pause=0.5)
+        (removed,) = both - system.actors.keys()
+        assert not (system.disks.get(removed) or system.disks[node])._names, "its journal is deleted"
+        assert await rows(idle) == []
+        assert (await ask(driver, EraseDatabase(database="gone"))).is_complete
+        system.kill(REGISTRY_ACTOR_NAME)
+        await asyncio.sleep(30)
+        assert sorted(site.node for site in system.sites) == [*system.nodes]
+        overview = await ask(driver, GetOverview())
+        assert (removed in overview.actors, overview.tolerated_node_losses) == (False, 2)
+        assert not (await registry_status(driver)).problems
+
+    used(use, regions=["enam"] * 5)
 
 
 def test_open_transaction_has_a_bounded_time_to_finish():

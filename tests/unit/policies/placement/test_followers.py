@@ -14,6 +14,7 @@ from raylite.policies.placement.followers import (
     assign_follower_actors_to_nodes,
     choose_followers,
     choose_primary_region,
+    find_extra_followers,
     node_failure_domain,
     plan_follower_swaps,
     region_failure_domain,
@@ -242,3 +243,23 @@ def test_a_large_cluster_has_followers_on_some_nodes_only() -> None:
 
 def test_without_nodes_there_are_no_followers() -> None:
     assert assign_follower_actors_to_nodes([], {}, 0) == ()
+
+
+@pytest.mark.parametrize(
+    ("nodes", "region_sets", "extra"),
+    [
+        ("aabcd", [], []),
+        ("aabcde", [], [1]),
+        ("aaaaabbc", [], [4, 3, 2]),
+        ("aaabbCDE", [], [4, 2, 1]),
+        ("aaabbCDE", [("enam",)], []),
+        ("aaabbCDE", [("apac",)], []),
+    ],
+)
+def test_follower_is_extra_if_no_database_needs_it_to_share_a_node(nodes, region_sets, extra):
+    sites = [
+        FollowerLocation(f"follower:{number}", node, "enam" if node.islower() else "weur")
+        for number, node in enumerate(nodes)
+    ]
+    candidates = [site.follower for site in reversed(sites)]
+    assert find_extra_followers(sites, candidates, region_sets) == [f"follower:{number}" for number in extra]
