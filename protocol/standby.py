@@ -24,6 +24,7 @@ class ClusterView(msgspec.Struct, frozen=True):
         probes_by_node: The followers and then the hosts of each storage node.
         displaced: The ids of the databases that lost their dedicated actors with a node, and wait to get new ones.
         losses_by_node: The nodes that have recently failed, so that their probation outlasts the registry.
+        registry_returns: How often a working registry has recently moved nearer to Ray's head.
     """
 
     nodes: tuple[Node, ...]
@@ -34,3 +35,4 @@ class ClusterView(msgspec.Struct, frozen=True):
     probes_by_node: dict[str, list[str]]
     displaced: tuple[str, ...]
     losses_by_node: dict[str, NodeLosses]
+    registry_returns: int

@@ -471,6 +471,7 @@ class Registry:
             for database_id in view.displaced:
                 self._locations.displace(database_id)
             self._locations.inherit_losses(view.losses_by_node)
+            self._locations.registry_returns = view.registry_returns
 
     async def _open_catalogue(self) -> None:
         while True:
@@ -571,7 +572,16 @@ class Registry:
             spawn(self._locations.watch.run())
             spawn(self.catalogue_primary.environment.actor_client.standby.follow())
             self._standby_keeper.start(self._queue)
-            control = ControlPlacer(self._databases, self._locations, self._publisher, self._cluster)
+            control = ControlPlacer(
+                self._databases,
+                self._locations,
+                self._placer,
+                self._host_pool,
+                self.catalogue_primary,
+                self._publisher,
+                self._cluster,
+            )
+            every(PLACEMENT_INTERVAL_SECONDS, control.place_registry, "the registry could not return")
             every(
                 PLACEMENT_INTERVAL_SECONDS,
                 control.place_routing_actor,

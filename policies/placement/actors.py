@@ -121,6 +121,15 @@ def rank_nodes(wish: Wish, nodes: Sequence[Node], regions: Regions) -> list[list
     return [[one for own, one in costs if own <= level] for level in sorted({own for own, _ in costs})]
 
 
+def nearer_registry_node(wish: Wish, own: Node, others: Sequence[Node], regions: Regions) -> Node | None:
+    """Return the best of `others` for the registry, if it is nearer to Ray's head than the registry's `own` node."""
+    for best in rank_nodes(wish._replace(avoid=""), others, regions)[:1]:
+        node = min(best, key=lambda one: (one.id == wish.avoid, one.id))
+        if distance_km(wish.near, node.region, regions) < distance_km(wish.near, own.region, regions):
+            return node
+    return None
+
+
 def probation_seconds(losses: int) -> float:
     """Return how long a node must work before actors move to it. `losses` counts its recent failures."""
     return min(

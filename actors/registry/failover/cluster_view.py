@@ -66,6 +66,7 @@ class ClusterViewer:
             self.probes_by_node(),
             tuple(self._locations.displaced),
             self._locations.losses_by_node(),
+            self._locations.registry_returns,
         )
         return view, self._own_health.report
 

@@ -44,6 +44,7 @@ class ActorLocations:
         nodes: The node of each actor. Each `Supervisor` maintains the entry of its actor.
         failures: When a database recently failed on a node, by node and database.
         displaced: When each database that an outage or a move has put in a host gets dedicated actors, by id.
+        registry_returns: How often a working registry has recently moved nearer to Ray's head.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class ActorLocations:
         self.nodes: dict[str, str] = {}
         self.failures: dict[tuple[str, str], float] = {}
         self.displaced: dict[str, float] = {}
+        self.registry_returns = 0
         self._losses: Counter[str] = Counter()
         self._working_since: dict[str, float] = {}
 
@@ -74,6 +76,15 @@ class ActorLocations:
             None if self._is_one_machine else self._monitor.last_live_nodes.get(self.nodes.get(process, ""))
         )
 
+    @property
+    def live_nodes(self) -> Collection[Node]:
+        return self._monitor.last_live_nodes.values()
+
+    @property
+    def followers_by_node(self) -> dict[str, str]:
+        """One follower on each storage node."""
+        return {one.node: one.follower for one in self._monitor.follower_locations}
+
     async def look_up(self, actor: str) -> str:
         """Ask Ray's head for an actor's node, and return the last known one. Raises an `Error` without the head."""
         if node := (await self._cluster.actor_process_state(actor)).node:
@@ -85,13 +96,11 @@ class ActorLocations:
 
         A system of one node has nothing to do without it.
         """
-        followers = {one.node: one.follower for one in self._monitor.follower_locations if one.node in nodes}
+        followers = [one for node, one in self.followers_by_node.items() if node in nodes]
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.LIVENESS_CHECK_TIMEOUT_SECONDS):
                 if self.watch.states:
-                    pings = (
-                        self._cluster.actor_proxy(Follower, one).ping_head() for one in followers.values()
-                    )
+                    pings = (self._cluster.actor_proxy(Follower, one).ping_head() for one in followers)
                     await asyncio.gather(self._cluster.draining_nodes(), *pings)
                 return True
         return False
@@ -231,7 +240,7 @@ class ActorLocations:
 
     async def standings(self) -> dict[Node, Standing]:
         """Return the draining nodes, and those that may take actors. A follower shows that a node works."""
-        held = {site.node for site in self._monitor.follower_locations}
+        held = self.followers_by_node
         settled, suspect = await self.settled_nodes(), self.suspect_nodes
 
         def standing(node: Node) -> Standing:

@@ -140,6 +140,11 @@ class Placer:
                 return f"could not move {actor}: {why}"
         return ""
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the last pass found no optional move, and no move is running."""
+        return self._next_optional_pass_at > 0 and not self._in_flight
+
     # Comparing
 
     def _on_entry_change(self, before: DatabaseEntry | None, after: DatabaseEntry | None) -> None:

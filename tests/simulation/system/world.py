@@ -45,6 +45,7 @@ SURVIVES = "three regions survive the loss of one"
 ISOLATED = "an isolated database is never hosted"
 PLACES = "actors run in their regions"
 STANDBY = "the standby is in another region"
+REGISTRY = "the registry is near the head"
 FOLLOWERS = "no region has a quorum"
 REPORTS = "actors report their real regions"
 SETTINGS = "no setting changes"
@@ -379,6 +380,13 @@ class World:
                 yield PLACES, f"{name} runs {self._describe_place(name)}"
         if (region := self.region_of(STANDBY_ACTOR_NAME)) == self.region_of(REGISTRY_ACTOR_NAME):
             yield STANDBY, f"it and the registry run in {region}"
+        head = self.system.head
+        near_head = {node.region for node in self.system.storage_nodes if node is not head} & {head.region}
+        if near_head - {self.region_of(REGISTRY_ACTOR_NAME)}:
+            yield (
+                REGISTRY,
+                f"it runs {self._describe_place(REGISTRY_ACTOR_NAME)}, and the head in {head.region}",
+            )
 
     def _describe_place(self, actor: str) -> str:
         return f"on {node} in {self.region_of(actor)}" if (node := self.node_of(actor)) else "nowhere"
