@@ -11,6 +11,7 @@ import asyncio
 import sys
 from collections.abc import Sequence
 from itertools import count
+from typing import Final
 
 import msgspec
 
@@ -39,6 +40,9 @@ from raylite.router.query.request import (
 from raylite.router.query.write import RevocableWritePermit, WriteRequest
 from raylite.runtime.platform import machine, tracing
 from raylite.runtime.platform.machine import boottime
+
+_SLOW_FAILURE_SECONDS: Final = 0.8 * limits.CONNECT_TIMEOUT_SECONDS
+"""A read whose attempt has taken this long to fail goes to the primary next."""
 
 
 def try_read_on_calling_thread(
@@ -236,7 +240,9 @@ class ReadRequest(QueryRequest):
 
     async def _try_actors_in_order(self, actors: Sequence[str]) -> Answer | Failure | None:
         """Send the read to each actor in turn, moving on when one fails or is slow. Return None if none responded."""
-        for index, actor in enumerate(actors):
+        left_to_try = [*actors]
+        while left_to_try:
+            actor = left_to_try.pop(0)
             if actor in self._attempts_in_flight.values():
                 continue
             if (
@@ -246,12 +252,14 @@ class ReadRequest(QueryRequest):
                 break
             attempt = self._loop.create_task(self._send_attempt(actor))
             self._attempts_in_flight[attempt] = actor
-            hedge_at = self._loop.time() + limits.READ_ATTEMPT_SECONDS
+            sent_at = self._loop.time()
+            hedge_at = sent_at + limits.READ_ATTEMPT_SECONDS
             while attempt in self._attempts_in_flight and (left := hedge_at - self._loop.time()) > 0:
-                if (
-                    answer := await self._wait_for_any_attempt(left, has_next=index + 1 < len(actors))
-                ) is not None:
+                if (answer := await self._wait_for_any_attempt(left, has_next=bool(left_to_try))) is not None:
                     return answer
+            # A database's replicas start together, so each of the others may take as long to refuse a connection.
+            if attempt.done() and self._loop.time() - sent_at >= _SLOW_FAILURE_SECONDS:
+                left_to_try.sort(key=lambda one: self._route is None or one != self._route.primary)
         return None
 
     async def _wait_for_any_attempt(self, seconds: float, *, has_next: bool) -> Answer | Failure | None:

@@ -7,8 +7,9 @@ from tests.simulation.system import world
 from tests.simulation.system.helpers import until
 from tests.simulation.system.region_cases import hosted, run
 from tests.simulation.system.regions import lose_region
+from tests.simulation.system.world import Tenant
 
-from raylite.protocol.system import REGISTRY_ACTOR_NAME
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -53,3 +54,37 @@ def test_registry_that_had_to_leave_again_waits_longer():
         assert waits[1] > 140
 
     run(case, [], world.SERVES)
+
+
+@pytest.mark.parametrize("loses_registry", [True, False], ids=["new registry", "same registry"])
+def test_reads_do_not_wait_for_each_replica_of_a_returning_dedicated_database(loses_registry):
+    """A new registry does not know which replicas are starting, so it cannot have the clients avoid them."""
+
+    async def case(one):
+        (tenant,), system, pauses = one.tenants, one.system, []
+        replicas = [f"replica:shop:{region}" for region in ("enam", "weur", "apac")]
+
+        async def keep_reading(region):
+            session = tenant.handles[region].with_session()
+            while True:
+                began = system.loop.now
+                await session.prepare("SELECT n FROM t").raw()
+                pauses.append(system.loop.now - began)
+                await asyncio.sleep(0.5)
+
+        await lose_region(one, "enam", power=True, seconds=0, stops_head=True)
+        await until(
+            lambda: "primary:shop" in system.guests and one.region_of("primary:shop") == "enam", pause=0.1
+        )
+        system.start_seconds = 20.0, 20.0  # the machines are busy
+        readers = [one.programs[region].start(keep_reading(region)) for region in ("weur", "apac") * 2]
+        await until(lambda: all(name in system.actors for name in replicas), pause=0.1)
+        if loses_registry:
+            system.kill(REGISTRY_ACTOR_NAME)
+            system.kill(ROUTING_ACTOR_NAME)
+        await until(lambda: all(map(one.node_of, replicas)), pause=0.5)
+        await asyncio.sleep(5)
+        assert not any(reader.done() for reader in readers)
+        assert max(pauses) < (5.0 if loses_registry else 1.5), sorted(pauses)[-4:]
+
+    run(case, [Tenant("shop", "enam", "dedicated")], world.SETTINGS)
