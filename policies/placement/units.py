@@ -56,8 +56,10 @@ class Standing(enum.IntEnum):
     """It works, and takes the units that must move."""
     SUSPECT = 2
     """It works, but it or a database on it has recently failed."""
-    FAILED = 3
-    DRAINING = 4
+    FLAPPING = 3
+    """It works, but has failed repeatedly, and may do so again."""
+    FAILED = 4
+    DRAINING = 5
 
 
 class HostState(NamedTuple):
@@ -96,6 +98,7 @@ class Reason(enum.StrEnum):
     MODE = "its placement has changed"
     SURPLUS_HOST = "its host is not needed"
     REGION = "another node is nearer to its region"
+    FLAPPING = "its node keeps failing"
     SPREAD = "another node has fewer primaries"
     APART = "it shares its primary's node"
 
@@ -188,6 +191,8 @@ def decide_move(unit: Unit, world: World) -> Move | None:
         return Move(Reason.RELOCATION, Urgency.PLANNED, _best_working_place(unit, world))
     if move := _change_of_mode(unit, world):
         return move
+    if standing is Standing.FLAPPING and unit.is_primary:
+        return _steadier_node(unit, world)
     if standing is not Standing.SETTLED:
         return None
     if unit.is_dedicated:
@@ -204,7 +209,7 @@ def _wish(unit: Unit) -> Wish:
 def _best_working_place(unit: Unit, world: World) -> Place | None:
     if not world.nodes:
         return Place(unit.region, "", unit.is_dedicated)
-    nodes = fitting_nodes(_wish(unit), world.nodes_up_to(Standing.SUSPECT), world.regions)
+    nodes = fitting_nodes(_wish(unit), world.nodes_up_to(Standing.FLAPPING), world.regions)
     if not (unit.is_primary or unit.is_dedicated):  # it starts again when its region needs it
         nodes = [node for node in nodes if node.region == unit.region]
     return _best_place(unit, nodes, world) if nodes else None
@@ -221,7 +226,8 @@ def _best_place(unit: Unit, nodes: list[Node], world: World) -> Place:
     is_dedicated = unit.is_dedicated and not (may_pass and hosts)
     if not is_dedicated:
         nodes = [node for node in nodes if node.id in with_room] or nodes
-    trusted = [node for node in nodes if world.standings[node.id] < Standing.SUSPECT] or nodes
+    best = max(Standing.NEW, min(world.standings[node.id] for node in nodes))
+    trusted = [node for node in nodes if world.standings[node.id] <= best]
     if is_dedicated:
         trusted = rank_nodes(_wish(unit), trusted, world.regions)[0]
     load = world.dedicated if is_dedicated else world.hosted_primaries
@@ -255,6 +261,18 @@ def _may_soon_leave(unit: Unit, world: World) -> bool:
     hosts = world.open_hosts(unit.allowed_regions, world.nodes_up_to(Standing.SUSPECT))
     others = [world.nodes[world.node_of(name)] for name in hosts if world.hosts[name].has_headroom]
     return is_misplaced(_wish(unit), here, others, world.regions)
+
+
+def _steadier_node(unit: Unit, world: World) -> Move | None:
+    """A short failure pauses a primary, but can be over before its failover. It leaves for a node that is as near."""
+    wish, here = _wish(unit), world.nodes[world.node_of(unit.process)]
+    nodes = fitting_nodes(wish, [here, *world.nodes_up_to(Standing.SETTLED)], world.regions)
+    if not unit.is_dedicated:
+        hosts = world.open_hosts(unit.allowed_regions, nodes)
+        with_headroom = {world.node_of(name) for name in hosts if world.hosts[name].has_headroom}
+        nodes = [node for node in nodes if node.id in with_headroom]
+    others = [node for node in nodes if node != here]
+    return Move(Reason.FLAPPING, Urgency.OPTIONAL, _best_place(unit, others, world)) if others else None
 
 
 def _better_node(unit: Unit, world: World) -> Move | None:

@@ -174,14 +174,19 @@ class ActorLocations:
             raise
 
     def review_nodes(self) -> None:
-        """Count the nodes' losses, and forget old failures. Call this more often than a verdict can change."""
+        """Count the nodes' losses, and forget old failures."""
         now = boottime()
         self.failures = {key: at for key, at in self.failures.items() if at > now - _SUSPECT_SECONDS}
         for node, state in self.watch.states.items():
+            since = self._working_since.get(node)
+            # The failure that has ended the previous registry may be over before this one has opened.
+            has_failed = state is not NodeState.UP or self.watch.failed_at.get(node, -math.inf) > (
+                now - _SUSPECT_SECONDS if since is None else since
+            )
+            if has_failed and (self._working_since.pop(node, None) is not None or node not in self._losses):
+                self._losses[node] += 1
             if state is NodeState.UP:
                 self._working_since.setdefault(node, now)
-            elif self._working_since.pop(node, None) is not None or node not in self._losses:
-                self._losses[node] += 1
         live = self._monitor.last_live_nodes
         for node in [*self._losses, *self._working_since]:
             if live and node not in live and node not in self.watch.states:
@@ -246,6 +251,8 @@ class ActorLocations:
         def standing(node: Node) -> Standing:
             if self.watch.has_failed(node.id):
                 return Standing.FAILED
+            if self._losses[node.id] > 1 and self._is_on_probation(node.id):
+                return Standing.FLAPPING
             if node.id in suspect:
                 return Standing.SUSPECT
             return Standing.SETTLED if node in settled else Standing.NEW

@@ -47,6 +47,7 @@ class NodeWatch:
 
     Attributes:
         states: The verdicts. A node that has never responded has none until it counts as lost.
+        failed_at: When each node's last failure began. The standby's registry learns of it too, although it is younger.
     """
 
     def __init__(
@@ -66,6 +67,7 @@ class NodeWatch:
         self._calls: dict[tuple[str, str], asyncio.Task[None]] = {}
         self.reports: dict[str, NodeReport] = {}
         self.states: dict[str, NodeState] = {}
+        self.failed_at: dict[str, float] = {}
         self.has_quorum = False
         self.changed = asyncio.Event()
 
@@ -203,5 +205,9 @@ class NodeWatch:
                 self.states[name] = state
                 if state is not before.get(name, state):
                     log.write_log_event(log.LogEvent("state", self._describe(name)))
+        self.failed_at = {name: at for name, at in self.failed_at.items() if name in self._nodes}
+        for name in filter(self.has_failed, self.states):
+            if before.get(name, NodeState.UP) is NodeState.UP:
+                self.failed_at[name] = boottime()
         if self.states != before:
             self.changed.set()

@@ -197,14 +197,14 @@ async def node_flaps(one: World, chance: Random) -> None:
     await flap(one, node)
 
 
-async def flap(one: World, node: str) -> None:
-    """Cut a node off for 4 s in every 35 s."""
+async def flap(one: World, node: str, seconds: float = 4.0) -> None:
+    """Cut a node off for a few seconds, about twice a minute."""
     system = one.system
     one.promise(NODE_FAULT_SECONDS, [node])
     counts = []
     for _ in range(3):
         system.cut_off([node])
-        await asyncio.sleep(4)
+        await asyncio.sleep(seconds)
         system.heal()
         await asyncio.sleep(31)
         counts.append(sum(tenant in _crowd_of(one) for tenant in one.tenants_on(node)))

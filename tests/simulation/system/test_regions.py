@@ -132,12 +132,13 @@ def test_failover_leaves_a_node_whose_download_stalls():
 
 
 def test_flapping_node_stops_getting_primaries():
-    run_fault(regions.node_flaps, regions.crowd(TWO_TWO_ONE), regions.PROBATION, world.SERVES, seed=2)
+    run_fault(regions.node_flaps, regions.crowd(TWO_TWO_ONE), regions.PROBATION, world.SERVES)
 
 
-def test_flapping_node_of_the_registry_stops_getting_primaries():
+@pytest.mark.parametrize("seconds", [2.2, 4.0], ids=["over before the failover", "longer"])
+def test_flapping_node_of_the_registry_stops_getting_primaries(seconds):
     async def case(one):
-        await regions.flap(one, one.node_of(REGISTRY_ACTOR_NAME))
+        await regions.flap(one, one.node_of(REGISTRY_ACTOR_NAME), seconds)
 
     run(case, regions.crowd(TWO_TWO_ONE), regions.PROBATION, world.SERVES)
 

@@ -34,10 +34,11 @@ class World:
             cluster, monitor, self.watch, Settings("id", "", b"", Regions())
         )
 
-    def replace_registry(self):
+    def replace_registry(self, failed_at=()):
         """The new registry reviews the nodes once before it has any verdict."""
         losses, states = self.locations.losses_by_node(), self.watch.states
         self._start_registry()
+        self.watch.failed_at = dict(failed_at)
         self.locations.inherit_losses(losses)
         for verdicts in {}, states:
             self.watch.states = verdicts
@@ -102,6 +103,14 @@ def test_failure_that_takes_the_registry_counts_once(world):
         world.settled_after(10)
         world.fail_and_return("a")
         assert (world.settled_after(seconds - 1), world.settled_after(1)) == ("b", "ab")
+
+
+def test_failure_that_is_over_before_the_next_registry_opens_counts_once(world):
+    for seconds in 10, 40:
+        world.now += 5
+        world.replace_registry(failed_at={"a": world.now - 4})
+        assert ("a" in world.settled_after(seconds - 1), world.settled_after(1)) == (False, "ab")
+        assert world.locations.has_recently_failed("a")
 
 
 def test_node_that_ray_no_longer_lists_is_forgotten(world):

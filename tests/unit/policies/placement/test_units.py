@@ -65,6 +65,18 @@ CASES = {
     "home would evict": (hosted("near"), world({"a": CROWDED, "b": CROWDED}), STAYS),
     "its node has failed": (hosted("far", DEDICATED), world(far=FAILED), STAYS),
     "its host is silent": (hosted("far"), world({"far": {"is_steady": False}}), STAYS),
+    "flapping node": (hosted("a"), world(a=Standing.FLAPPING), (Reason.FLAPPING, "b", "host")),
+    "flapping, and isolated": (
+        dedicated("a", ISOLATED),
+        world(a=Standing.FLAPPING),
+        (Reason.FLAPPING, "b", "own"),
+    ),
+    "flapping, but nearest": (hosted("a"), world(a=Standing.FLAPPING, b=NEW), STAYS),
+    "flapping is the last choice": (
+        hosted("far"),
+        world(far=DRAINING, a=Standing.FLAPPING, b=SUSPECT),
+        (Reason.DRAIN, "b", "host"),
+    ),
     "uneven": (hosted("a"), world(primaries={"a": 3}), (Reason.SPREAD, "b", "host")),
     "few": (hosted("a"), world(primaries={"a": 2}), STAYS),
     "nearly even": (hosted("a"), world(primaries={"a": 100, "b": 80}), STAYS),
