@@ -29,7 +29,7 @@ from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.health import Readiness
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import Node
-from raylite.runtime.ports.registry import LookUp, WaitUntilReady
+from raylite.runtime.ports.registry import GetClusterView, LookUp, WaitUntilReady
 
 
 def plain_nodes(system):
@@ -74,7 +74,7 @@ def test_registry_that_restarts_on_its_failed_disk_does_not_interrupt_the_standb
         system.break_disk(node_of(system, "registry"))
         await until(lambda: "registry" in guests)
         opening = guests["registry"]
-        assert await opening.cluster_view() is None
+        assert (await opening.perform(GetClusterView()))[0] is None
         system.kill("registry")
         await asyncio.sleep(2.5)
         assert guests.get("registry") is opening
