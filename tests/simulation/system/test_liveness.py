@@ -56,7 +56,7 @@ MUTANTS = {
         "working primaries stay",
         (node_watch, "count_silence", lambda before, seconds, **_: before + seconds),
     ),
-    "no witnesses": (8, "working primaries stay", (Follower, "can_reach", returning(False))),
+    "no witnesses": (22, "working primaries stay", (Follower, "can_reach", returning(False))),
     "standby ignores the report": (14, SERVES, (Standby, "_would_do_better", returning(False))),
     "standby waits for every lease": (50, SERVES, (Standby, "_is_registry_lost", lambda *_: False)),
     "moves before the download": (
