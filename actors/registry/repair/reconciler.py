@@ -26,14 +26,17 @@ from raylite.actors.registry.repair.audit import FollowerLogAudit
 from raylite.actors.registry.repair.requests import RepairRequest, RepairRequests
 from raylite.policies.backoff import Backoff
 from raylite.policies.placement.followers import (
+    MIN_DOMAINS_TO_SURVIVE_ONE,
     LayoutStrength,
     followers_of_weak_layouts,
     ignoring_suitability,
     layout_strength,
     plan_follower_swaps,
     strongest_layout,
+    survival,
 )
 from raylite.policies.placement.location import sites_in
+from raylite.policies.placement.storage_nodes import nodes_eligible_for_followers
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import DatabaseNotFound, Error, InvalidName, Unreachable
@@ -110,6 +113,10 @@ class _Pass:
             self.strongest[within] = layout_strength(strongest_layout([*map(ignoring_suitability, sites)]))
         layout = [site for site in sites if site.follower in members]
         return len(layout) == len(members) and layout_strength(layout) < self.strongest[within]
+
+    def survives_a_node(self, members: Collection[str]) -> bool:
+        """Return whether a database with these members keeps its quorum if any one node is lost."""
+        return survival([site for site in self.goal.available if site.follower in members]).nodes > 0
 
     def has_strayed(self, members: Collection[str], within: tuple[str, ...]) -> bool:
         """Return whether all of a database's members are there, but one is extra or outside the regions `within`."""
@@ -357,9 +364,15 @@ class FollowerReconciler:
             (site for site in work.responding if site.follower in work.targets or site.follower in names),
             within,
         )
+        # The nodes of a region return one by one. The first must not get every copy.
+        must_survive = has_strayed and work.survives_a_node(names)
+        if must_survive and await self._count_nodes(within, work.goal) < MIN_DOMAINS_TO_SURVIVE_ONE:
+            return ()
         if has_strayed and len(usable) < limits.FOLLOWERS:
             if usable and len(sites_in(work.goal.available, within)) < limits.FOLLOWERS:
                 await self._node_monitor.followers_within(within)  # starts more, which changes the goal
+            return ()
+        if must_survive and not survival(strongest_layout(usable)).nodes:
             return ()
         database = entry or catalogue.config
         return plan_follower_swaps(
@@ -370,6 +383,12 @@ class FollowerReconciler:
             catalogue.settings.regions,
             is_moving=has_strayed,
         )
+
+    async def _count_nodes(self, within: tuple[str, ...], goal: _Goal) -> int:
+        """Return the number of nodes in these regions that have a follower, or could get one."""
+        nodes = nodes_eligible_for_followers(await self._node_monitor.live_nodes(cached=True))
+        held = {site.node for site in sites_in(goal.available, within)}
+        return len(held.union(node.id for node in nodes if node.region in within))
 
     async def _reconcile_database(self, entry: DatabaseEntry | None, swaps: _Swaps, work: _Pass) -> None:
         name = entry.name if entry else REGISTRY_DATABASE_NAME

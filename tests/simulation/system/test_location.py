@@ -217,6 +217,31 @@ def test_a_blocked_move_reports_why_and_finishes_later():
 
 
 @pytest.mark.slow
+def test_a_regional_database_returns_only_once_its_region_survives_the_loss_of_a_node():
+    async def use(system, driver):
+        async def member_nodes():
+            return {system.actors[one].node.name for one in await members(driver, "shop")}
+
+        database = await created(driver, "shop", REGIONAL, "apac")
+        await insert(database, 1)
+        await database.span()
+        home = [name for name, node in system.nodes.items() if node.region == "apac"]
+        for node in home:
+            system.power_off(node)
+        gone = [site.follower for site in system.sites if site.region == "apac"]
+        await retried(lambda: driver.peers.registry.perform(RecoverDatabase("shop", gone)))
+        assert await rows(database) == [1]
+        assert len(away := await member_nodes()) == 3
+        for node in home:
+            assert await member_nodes() == away
+            system.power_on(node)
+            await asyncio.sleep(20)
+        assert await member_nodes() == {*home}
+
+    used(use, regions=["enam", "apac"] * 3)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("hibernates", [False, True], ids=["awake", "hibernating"])
 def test_a_regional_database_is_recovered_in_the_nearest_region_and_returns_to_its_own(hibernates):
     async def use(system, driver):
