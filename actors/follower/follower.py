@@ -68,6 +68,7 @@ _COLD_CHECK_PAUSE_SECONDS = 5.0
 _EXPIRED_FILE_CHECK_SECONDS = 3600.0
 _FILLING_DISK_CHECK_SECONDS = 30.0
 _MIN_UNUSED_SECONDS_ON_FILLING_DISK = 600.0
+_REMOVAL_WAIT_SECONDS = 30.0
 TICK_INTERVAL_SECONDS = m.MIN_LEASE_SECONDS / 20
 
 
@@ -429,7 +430,14 @@ class Follower(ActorService):
             logs.close()
 
     async def delete_journal(self) -> None:
-        """Stop serving for good, and delete the journal. No database may use this follower. Safe to repeat."""
+        """Stop serving, and delete the journal. No database may use this follower. Safe to repeat.
+
+        The caller must then kill the actor. Otherwise it restarts with an empty journal, in case it is needed.
+        """
+        abandoned = Unreachable(self.name, "the follower has deleted its journal, but was not removed")
+        asyncio.get_running_loop().call_later(
+            _REMOVAL_WAIT_SECONDS, self.environment.crash_and_restart_actor, abandoned
+        )
         await self.stop()
         try:
             await threads.run_in_thread(

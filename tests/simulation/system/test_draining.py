@@ -182,6 +182,36 @@ def test_extra_follower_is_removed_once_its_node_no_longer_needs_it():
     used(use, regions=["enam"] * 5)
 
 
+async def with_extra_follower(system, driver):
+    """Drain a node and take it back. Return the registry, which will soon remove a follower."""
+    await created(driver, "shop", "disabled", "shared")
+    await start_drain(driver, NODE)
+    await drained(driver)
+    await asyncio.sleep(2 * limits.ACTOR_START_TIMEOUT_SECONDS)
+    await ask(driver, UndoDrain(NODE))
+    return system.service(REGISTRY_ACTOR_NAME)
+
+
+def test_follower_works_again_if_its_removal_is_interrupted():
+    async def use(system, driver):
+        registry = await with_extra_follower(system, driver)
+        emptied = []
+
+        async def fail(follower):
+            emptied.append(follower)
+            raise Unreachable("the catalogue", "it has no quorum")
+
+        registry._catalogue.forget_follower = fail
+        await until(lambda: emptied, 120, pause=0.5)
+        await start_drain(driver, NODE)  # the other nodes need that follower again
+        await drained(driver, seconds=120)
+        assert emptied[0] in await members(driver, "shop")
+        assert len(system.crashes) == 1
+        system.crashes.clear()
+
+    used(use, regions=["enam"] * 5)
+
+
 def test_open_transaction_has_a_bounded_time_to_finish():
     async def transact(database, seconds):
         async with database.transaction() as transaction:
