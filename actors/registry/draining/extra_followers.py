@@ -99,6 +99,8 @@ class ExtraFollowers:
     async def _remove(self, follower: str) -> None:
         await self._catalogue.check_lease()
         await self._cluster.store_registry_members(self._catalogue_primary.members)
+        if follower not in self._monitor.extra_followers:  # a new database has needed it meanwhile
+            return
         await self._cluster.actor_proxy(Follower, follower).delete_journal()
         await self._catalogue.forget_follower(follower)
         await self._monitor.remove_follower(follower)

@@ -26,7 +26,7 @@ from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
-from raylite.protocol.operations import DeleteDatabase, EraseDatabase, SetReadReplication
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase, EraseDatabase, SetReadReplication
 from raylite.protocol.status import DrainStatus
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 from raylite.runtime.ports.registry import GetOverview, LookUp, StartDrain, UndoDrain
@@ -210,6 +210,31 @@ def test_follower_works_again_if_its_removal_is_interrupted():
         system.crashes.clear()
 
     used(use, regions=["enam"] * 5)
+
+
+def test_extra_followers_stay_if_a_new_database_needs_them():
+    async def use(system, driver):
+        await ask(driver, CreateDatabase("old", "enam", durability="region"))
+        await ask(driver, DeleteDatabase(database="old"))
+        catalogue = system.service(REGISTRY_ACTOR_NAME)._catalogue
+        forget, emptied, may_continue = catalogue.forget_follower, [], asyncio.Event()
+
+        async def forget_slowly(follower):
+            emptied.append(follower)
+            await may_continue.wait()
+            await forget(follower)
+
+        catalogue.forget_follower = forget_slowly
+        await until(lambda: emptied, 180, pause=0.5)
+        await ask(driver, CreateDatabase("shop", "enam", durability="region"))
+        shop = await driver.connect("shop")
+        await shop.exec("CREATE TABLE t (n)")
+        may_continue.set()
+        await asyncio.sleep(60)
+        await insert(shop, 1)
+        assert len(emptied) == 1
+
+    used(use, regions=["enam", "weur", "weur", "apac", "apac"])
 
 
 def test_open_transaction_has_a_bounded_time_to_finish():
