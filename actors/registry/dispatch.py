@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import enum
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
+from raylite.protocol.errors import Unreachable
 from raylite.protocol.operations import Operation
+from raylite.runtime.platform.machine import boottime
+from raylite.runtime.ports.registry import WaitUntilReady
+from raylite.runtime.ports.rpc import REGISTRY_MOVING_REASON
 
 ResultT = TypeVar("ResultT")
 PartT = TypeVar("PartT")
@@ -53,6 +59,8 @@ class Dispatcher:
     def __init__(self, ensure: Callable[[Needs], Awaitable[None]]) -> None:
         self._ensure = ensure
         self.handlers: dict[type[Operation[Any]], Handler] = {}
+        self._running_changes = 0
+        self._is_moving = False
 
     def register(self, part: object) -> None:
         """Add the handlers that a part's class declares."""
@@ -63,9 +71,32 @@ class Dispatcher:
                     raise TypeError(f"{kind.__name__} has two handlers")
                 self.handlers[kind] = Handler(getattr(part, name), needs)
 
+    @contextlib.contextmanager
+    def refusing_changes(self) -> Generator[None]:
+        """Have clients keep their changes for the next registry. They poll `WaitUntilReady` meanwhile."""
+        self._is_moving = True
+        try:
+            yield
+        finally:
+            self._is_moving = False
+
+    async def wait_for_changes(self, seconds: float) -> bool:
+        """Wait up to `seconds` until every user's change has its response. Return whether that is so."""
+        until = boottime() + seconds
+        while self._running_changes and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
+            await asyncio.sleep(seconds / 100)
+        return not self._running_changes
+
     async def perform(self, operation: Operation[ResultT], /) -> ResultT:
         handler = self.handlers.get(type(operation))
         if handler is None:
             raise TypeError(f"the registry has no handler for {type(operation).__name__}")
-        await self._ensure(handler.needs)
-        return cast("ResultT", await handler.method(operation))
+        is_change = handler.needs is Needs.CURRENT_SYSTEM
+        if self._is_moving and (is_change or isinstance(operation, WaitUntilReady)):
+            raise Unreachable("the registry", REGISTRY_MOVING_REASON)
+        self._running_changes += is_change
+        try:
+            await self._ensure(handler.needs)
+            return cast("ResultT", await handler.method(operation))
+        finally:
+            self._running_changes -= is_change

@@ -361,8 +361,9 @@ class Registry:
         self._dead_nodes = queue.lane(
             "Ray's dead nodes could not be removed", self._remove_dead_nodes, 1, Backoff(3.0, 3.0)
         )
+        self._dispatcher = Dispatcher(gate.ensure)
         self._viewer: ClusterViewer = ClusterViewer(
-            catalogue_primary, gate, databases, surveyor, locations, hosts, self._own_health
+            catalogue_primary, gate, databases, surveyor, locations, hosts, self._own_health, self._dispatcher
         )
         self._overview_builder = ClusterOverviewBuilder(
             catalogue_primary,
@@ -374,7 +375,6 @@ class Registry:
             self._log_audit,
             (self._gateway_keeper.add_gateways_to_overview, self._drain_coordinator.add_drains_to_overview),
         )
-        self._dispatcher = Dispatcher(gate.ensure)
         for part in (
             gate,
             CatalogueReader(databases),
@@ -579,6 +579,7 @@ class Registry:
                 self._host_pool,
                 self.catalogue_primary,
                 self._publisher,
+                self._dispatcher,
                 self._cluster,
             )
             every(PLACEMENT_INTERVAL_SECONDS, control.place_registry, "the registry could not return")

@@ -17,8 +17,8 @@ from raylite.protocol.errors import (
 )
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.retry import retry
-from raylite.runtime.ports.registry import LookUp
-from raylite.runtime.ports.rpc import outcome_unknown_if_unreachable
+from raylite.runtime.ports.registry import LookUp, WaitUntilReady
+from raylite.runtime.ports.rpc import REGISTRY_MOVING_REASON, outcome_unknown_if_unreachable
 
 ResultT = TypeVar("ResultT")
 
@@ -48,8 +48,7 @@ async def change_catalogue(runtime: Runtime, operation: ops.Operation[ResultT], 
     async def attempt() -> ResultT:
         nonlocal doubt
         try:
-            with outcome_unknown_if_unreachable(subject):
-                return await runtime.actor_client.registry.perform(operation)
+            return await _send_to_staying_registry(runtime, operation, subject)
         except OutcomeUnknown as error:
             doubt = error
             raise
@@ -60,6 +59,20 @@ async def change_catalogue(runtime: Runtime, operation: ops.Operation[ResultT], 
 
     is_repeatable = operation.effect is ops.Effect.SETS
     return await retry(attempt, {OutcomeUnknown: operation.seconds / 2 if is_repeatable else 0.0})
+
+
+async def _send_to_staying_registry(
+    runtime: Runtime, operation: ops.Operation[ResultT], subject: str
+) -> ResultT:
+    """Wait for the successor of a registry that is moving. A read does the waiting, because it is safe to lose."""
+    while True:
+        with outcome_unknown_if_unreachable(subject):
+            try:
+                return await runtime.actor_client.registry.perform(operation)
+            except Unreachable as error:
+                if error.reason != REGISTRY_MOVING_REASON:
+                    raise
+        await ask_registry(runtime, WaitUntilReady())
 
 
 def check_id(operation: ops.AdminOperation[Any], entry: DatabaseEntry) -> None:

@@ -15,6 +15,8 @@ from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
 ActorT = TypeVar("ActorT")
 
+REGISTRY_MOVING_REASON: Final = "it is moving to another node"
+"""The registry has refused an operation before starting it."""
 ACTOR_NOT_RUNNING_REASON: Final = "the actor is not running"
 """The reason in the `Unreachable` error for a call to an actor that does not exist. Such a call was never sent."""
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.gate import CatalogueGate
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
-from raylite.actors.registry.dispatch import Needs, handles
+from raylite.actors.registry.dispatch import Dispatcher, Needs, handles
 from raylite.actors.registry.failover.own_health import OwnHealth
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.hosts import HostPool
@@ -30,6 +32,7 @@ class ClusterViewer:
         locations: ActorLocations,
         hosts: HostPool,
         own_health: OwnHealth,
+        dispatcher: Dispatcher,
     ) -> None:
         self._catalogue_primary = primary
         self._gate = gate
@@ -38,6 +41,7 @@ class ClusterViewer:
         self._locations = locations
         self._hosts = hosts
         self._own_health = own_health
+        self._dispatcher = dispatcher
 
     def probes_by_node(self) -> dict[str, list[str]]:
         """Return the followers and hosts of each live storage node."""
@@ -82,4 +86,8 @@ class ClusterViewer:
 
     @handles(FinishChanges, Needs.NOTHING)
     async def finish_changes(self, _: FinishChanges) -> None:
-        await self._databases.finish_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS)
+        with self._dispatcher.refusing_changes():
+            await asyncio.gather(
+                self._dispatcher.wait_for_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS),
+                self._databases.finish_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS),
+            )

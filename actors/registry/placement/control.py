@@ -11,6 +11,7 @@ import msgspec
 from raylite.actors.follower.follower import Follower
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
+from raylite.actors.registry.dispatch import Dispatcher
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECONDS
@@ -46,6 +47,7 @@ class ControlPlacer:
         hosts: HostPool,
         catalogue: CataloguePrimary,
         publisher: RoutePublisher,
+        dispatcher: Dispatcher,
         cluster: Cluster,
     ) -> None:
         self._databases = databases
@@ -54,6 +56,7 @@ class ControlPlacer:
         self._hosts = hosts
         self._catalogue = catalogue
         self._publisher = publisher
+        self._dispatcher = dispatcher
         self._cluster = cluster
         self._routing_stays_until = self._registry_stays_until = 0.0
         self._started_at = boottime()
@@ -92,12 +95,17 @@ class ControlPlacer:
         if to := nearer_registry_node(wish, own, await locations.settled_nodes(), locations.regions):
             self._registry_stays_until = boottime() + _RETRY_SECONDS
             if await self._can_run_registry(to):
-                locations.registry_returns += 1
-                await asyncio.sleep(_STANDBY_NOTICE_SECONDS)
-                await self._databases.finish_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS)
-                await self._databases.catalogue.check_lease()
-                log.write_log_event(log.event_of(REGISTRY_ACTOR_NAME, "moved", f"back to region {to.region}"))
-                await self._cluster.move_registry(ROUTING_ACTOR_NAME, own.id, to.id)
+                with self._dispatcher.refusing_changes():
+                    if await self._dispatcher.wait_for_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS):
+                        await self._move_registry(own, to)
+
+    async def _move_registry(self, own: Node, to: Node) -> None:
+        self._locations.registry_returns += 1
+        await asyncio.sleep(_STANDBY_NOTICE_SECONDS)
+        await self._databases.finish_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS)
+        await self._databases.catalogue.check_lease()
+        log.write_log_event(log.event_of(REGISTRY_ACTOR_NAME, "moved", f"back to region {to.region}"))
+        await self._cluster.move_registry(ROUTING_ACTOR_NAME, own.id, to.id)
 
     @property
     def _is_quiet(self) -> bool:

@@ -9,6 +9,8 @@ from tests.simulation.system.region_cases import hosted, run
 from tests.simulation.system.regions import lose_region
 from tests.simulation.system.world import Tenant
 
+from raylite.client.admin.registry_calls import change_catalogue
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 
 pytestmark = pytest.mark.slow
@@ -27,6 +29,26 @@ def test_registry_returns_to_the_region_of_the_head():
         await one.expect_convergence(120)
 
     run(case, hosted("enam", "weur"))
+
+
+@pytest.mark.parametrize("seed", [1, 2])
+def test_changes_wait_for_a_returning_registry(seed):
+    async def case(one):
+        await displace_registry(one)
+        driver = one.system.driver("admin", "enam")
+
+        async def create_and_delete(name):
+            while one.region_of(REGISTRY_ACTOR_NAME) != "enam":
+                await change_catalogue(driver._runtime, CreateDatabase(name), name)
+                await change_catalogue(driver._runtime, DeleteDatabase(database=name), name)
+
+        registry = one.system.service(REGISTRY_ACTOR_NAME)
+        await asyncio.sleep(35)
+        assert one.system.service(REGISTRY_ACTOR_NAME) is registry
+        async with asyncio.timeout(60):
+            await asyncio.gather(*(driver.start(create_and_delete(name)) for name in "ab"))
+
+    run(case, [], world.SERVES, seed=seed)
 
 
 def test_registry_stays_away_from_nodes_without_cold_storage():
