@@ -238,6 +238,8 @@ class Failover:
         if trouble:
             self._locations.record_failure(node, entry.name)
         has_process_failed = bool(trouble and trouble.fault in PROCESS_FAULTS)
+        if has_process_failed:  # now, because the move raises if the database ends its next process too
+            self._left_failing_process.put(entry.database_id, (node, boottime()))
         to = self._hosts.destination(entry, decision.successor.host)
         if not to.host:  # without the head, this fails while the old primary still runs
             await self._locations.look_up(actor)

@@ -14,6 +14,7 @@ from tests.simulation.system.world import Tenant
 from raylite.actors.cluster import launch, ray_calls
 from raylite.actors.host.host import Host
 from raylite.actors.registry.placement import placer
+from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.policies.placement.actors import Wish
 from raylite.policies.placement.hosts import HostActorOccupancy
 from raylite.protocol import limits
@@ -225,6 +226,22 @@ def test_database_that_crashes_its_process_does_not_visit_every_host(placement, 
         assert len(crashed - {"primary:bad"}) == most_hosts, crashed
 
     run(case, [Tenant("bad", "weur", placement, "disabled", ["weur"])], world.SETTINGS)
+
+
+def test_database_that_crashes_its_new_host_while_opening_stays_there(monkeypatch):
+    async def case(one):
+        wait = DatabaseMover._wait_until_serving
+
+        async def crash_first(mover, entry, actor):
+            one.system.kill(entry.primary_process)
+            await wait(mover, entry, actor)
+
+        monkeypatch.setattr(DatabaseMover, "_wait_until_serving", crash_first)
+        monkeypatch.setattr(DatabaseMover, "_may_move_in_batch", lambda *_: False)
+        crashed = await crash_wherever_it_runs(one, "primary:bad", 14)
+        assert len(crashed) == 2, crashed
+
+    run(case, [Tenant("bad", "weur", "auto", "disabled", ["weur"])], world.SETTINGS)
 
 
 def test_database_does_not_wake_in_a_host_that_keeps_crashing():
