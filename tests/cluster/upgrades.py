@@ -35,8 +35,10 @@ def old(request, tmp_path):
     """The command that starts the system."""
     if getattr(request, "param", "this source") == "this source":
         return CURRENT
-    python = add.install(add.last_release(), tmp_path / "old") / "bin/python"
     # An upgrade keeps Ray's processes, so both releases need the same Ray.
+    if not metadata.version("ray").startswith("2.61."):
+        pytest.skip("the last release runs only on Ray 2.61")
+    python = add.install(add.last_release(), tmp_path / "old") / "bin/python"
     same_ray = ["uv", "pip", "install", "--quiet", "--compile-bytecode", f"ray=={metadata.version('ray')}"]
     subprocess.run([*same_ray, f"--python={python}"], check=True, timeout=300)
     return [str(python), *CURRENT[1:]]
