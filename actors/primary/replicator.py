@@ -258,6 +258,9 @@ class Replicator:
         following = tuple(newcomer if one == former else one for one in current)
         if former in current and newcomer not in current:
             self._execute_effects(self.state_machine.change_members(following, boottime()))
+            if newcomer in self.state_machine.followers_to_connect:
+                # The link to a member from before a sleep waits for a message, and a newcomer gets none unconnected.
+                self._get_follower_link(newcomer).start()
 
     def abandon_membership_change(self) -> None:
         """Abandon a membership change whose new follower has not caught up."""

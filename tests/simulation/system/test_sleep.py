@@ -362,6 +362,17 @@ def test_drain_of_a_host_covers_its_sleepers():
     with_sleeping_shop(use)
 
 
+def test_follower_that_a_resumed_primary_has_replaced_can_join_again():
+    async def use(system, driver, database):
+        members = [one.follower for one in (await asleep(system)).log.members.current]
+        spare = next(site.follower for site in system.sites if site.follower not in members)
+        for leaving, joining in (members[0], spare), (spare, members[0]):
+            assert await driver.peers.call(SHOP, "replace_follower", leaving, joining, seconds=10) == joining
+        assert await rows(database) == [1]
+
+    with_sleeping_shop(use)
+
+
 @pytest.mark.slow
 def test_audit_repairs_a_sleeper():
     async def use(system, driver, database):
