@@ -150,7 +150,7 @@ def actor_death_reason(hex_id: str) -> tuple[str, str] | None:
 def previous_actor_death_reason(hex_id: str) -> tuple[str, str] | None:
     """Return Ray's reason and message for the death of a restarted actor's previous process, or None.
 
-    Ray 2.58 keeps no record of that process.
+    Before 2.60, Ray keeps no record of that process.
     """
     accessor = _global_state_accessor()
     messages = _import_private_ray_module("ray.core.generated.gcs_pb2")

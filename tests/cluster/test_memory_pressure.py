@@ -9,6 +9,7 @@ import psutil
 import pytest
 from ray._common.utils import get_system_memory
 from ray._private.utils import get_used_memory
+from ray.core.generated.gcs_pb2 import ActorTableData
 from tests.support.ray_processes import RayProcesses, is_alive, printed_object
 from tests.support.waiting import wait_until
 
@@ -85,6 +86,8 @@ def wait_for_restart(cluster, actor, cause):
 
 def test_ray_kills_the_users_actor_and_no_database(cluster):
     before = processes(cluster)
+    routing = {*cluster.workers("head", "Routing")}
+    assert routing
     scores = {Path(f"/proc/{one.pid}/oom_score_adj").read_text() for one in before.values()}
     assert scores == {Path("/proc/self/oom_score_adj").read_text()}
 
@@ -93,9 +96,10 @@ def test_ray_kills_the_users_actor_and_no_database(cluster):
     print(result, "killed:", [name for name, process in before.items() if not is_alive(process)])
     assert result["ended"] in ("OutOfMemoryError", "ActorDiedError")
     assert all(map(is_alive, before.values()))
-    wait_for_restart(
-        cluster, "routing", "out of memory"
-    )  # the one actor that Ray restarts, and so kills first
+    # The routing actor is the one actor that Ray restarts, and so kills first. Before 2.60, Ray does not record why.
+    wait_until(lambda: {*cluster.workers("head", "Routing")} - routing, what="a new routing actor")
+    if "previous_incarnations" in ActorTableData.DESCRIPTOR.fields_by_name:
+        wait_for_restart(cluster, "routing", "out of memory")
 
 
 def test_primary_that_takes_the_memory_is_restarted_with_the_cause(cluster):
