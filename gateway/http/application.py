@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from fastapi import APIRouter, FastAPI
 from starlette.exceptions import HTTPException
@@ -109,6 +109,8 @@ def application(
     app = D1Application(
         title="raylite", description=_OPENAPI_DESCRIPTION, docs_url=None, redoc_url=None, lifespan=lifespan
     )
+    document = cast("Route", app.routes[0])  # /openapi.json, at which newer FastAPIs answer only GET
+    app.add_route(document.path, document.endpoint, ["HEAD"], include_in_schema=False)
     app.include_router(rest.router)
     app.add_fast_routes(D1BindingRoutes(databases, authorizer).routes())
     app.add_exception_handler(HTTPException, _unmatched_route_response)
