@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
@@ -65,7 +66,7 @@ class Dispatcher:
     def register(self, part: object) -> None:
         """Add the handlers that a part's class declares."""
         for name, method in vars(type(part)).items():
-            if declaration := getattr(method, _DECLARATION, None):
+            if inspect.isfunction(method) and (declaration := getattr(method, _DECLARATION, None)):
                 kind, needs = declaration
                 if kind in self.handlers:
                     raise TypeError(f"{kind.__name__} has two handlers")
