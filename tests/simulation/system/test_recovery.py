@@ -223,6 +223,9 @@ def test_recovery_waits_for_a_silent_follower() -> None:
         system.power_off(system.actors[behind].node.name)
         system.bucket.error = Unreachable("the bucket", "it is away")
         await insert_many(database, range(1, 9))
+        leader = core_of(system).leader
+        (peer,) = (one for one in leader.peers.values() if one.id.startswith(f"{longer}/"))
+        await until(lambda: peer.acked_chunk_ordinal >= leader.commit_index.committed_chunk_ordinal)
         for one in {*everyone} - {behind, longer}:
             give_up(system, one, own)
         system.power_off(system.actors[longer].node.name)
