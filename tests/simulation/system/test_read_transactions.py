@@ -38,7 +38,8 @@ async def begun(database):
 
 
 def has_snapshots(system):
-    return system.service(PRIMARY)._dispatcher.read_transactions.has_snapshots
+    primary = system.service(PRIMARY)
+    return bool(primary and primary._dispatcher and primary._dispatcher.read_transactions.has_snapshots)
 
 
 def test_history_is_consistent_under_kills():
@@ -49,6 +50,7 @@ def test_history_is_consistent_under_kills():
             *(use_sessions(driver, ledger, numbers, Random(seed), 0.1, calm=False) for seed in range(4))
         )
         while not (await asyncio.wait([clients], timeout=2))[0]:
+            await until(lambda: clients.done() or has_snapshots(system))
             system.kill(PRIMARY)
         await clients
         await check(driver, ledger)
