@@ -2,7 +2,7 @@
 
     RAYLITE_URL=http://127.0.0.1:8787 RAYLITE_TOKEN=... uvicorn --app-dir examples/saas app:app
 
-The token needs the `admin` scope for all databases. See docs/guides/web-application.md.
+The token needs the `admin` scope for all databases. See docs/guides/tenants.md.
 """
 
 import hashlib

@@ -179,7 +179,7 @@ def test_sign_up_that_is_killed_after_a_step_is_finished_by_repeating_it(gateway
 
 
 def test_commands_and_excerpts_of_the_guide(client_environment, tmp_path):
-    blocks = examples("docs/guides/web-application.md")
+    blocks = examples("docs/guides/tenants.md")
     source = (ROOT / "examples/saas/app.py").read_text()
     assert [
         one.code for one in blocks if one.language == "py" and textwrap.indent(one.code, "    ") not in source

@@ -38,7 +38,7 @@ def python_examples(page):
 
 
 @pytest.mark.slow(except_first=True)
-@pytest.mark.parametrize("guide", [*WITHOUT_RAY, "import-export", "usage"])
+@pytest.mark.parametrize("guide", [*WITHOUT_RAY, "import-export", "tenants", "usage"])
 def test_guide_examples_print_what_the_guide_shows(guide, tmp_path):
     found = python_examples(f"guides/{guide}")
     code, output = program(found)

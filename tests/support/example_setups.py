@@ -75,7 +75,7 @@ CANNOT_RUN = {
 
 HAVE_THEIR_OWN_TEST = {
     "README.md": "tests/cluster/test_examples.py",
-    "docs/guides/web-application.md": "tests/distribution/test_saas.py",
+    "docs/guides/tenants.md": "tests/distribution/test_saas.py",
     "docs/guides/django.md": "tests/services/integrations/frameworks/test_guides.py",
     "docs/guides/sqlalchemy.md": "tests/services/integrations/frameworks/test_guides.py",
     "docs/operations/containers.md": "tests/deployments/test_containers.py",
