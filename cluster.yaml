@@ -24,7 +24,17 @@
 #
 # WARNING: after the first `ray up`, do not change the SSH key, or the `node_config` of the head or a storage node. Ray
 # would replace those nodes, running or stopped, with nodes that have empty disks. The head's `node_config` is shared by
-# all of them. To change an instance type or a disk size, see "Replacing nodes on AWS" in docs/operations/nodes.md.
+# all of them. To change an instance type or a disk size, replace one zone at a time (not yet run on AWS):
+#
+#   1. Add a node type with a new name, the zone's labels and the new `node_config`. Raise the cluster's `max_workers`.
+#   2. Run `ray up cluster.yaml --no-restart`, and wait until `raylite status` lists the new nodes. If a copied file or
+#      a command has changed too, Ray may restart all workers anyway.
+#   3. Run `raylite drain` for the zone's old nodes, one at a time.
+#   4. Set `min_workers` and `max_workers` of the old type to 0, and repeat `ray up cluster.yaml --no-restart`.
+#   5. Terminate the old instances in EC2. Ray only stops them, and AWS still bills their volumes.
+#
+# If you have already edited a `node_config`, do not run `raylite recover`, which loses the writes that were not
+# uploaded. Run `ray down`, restore the earlier file exactly, and run `ray up`, which starts the old instances.
 #
 # Versions: every node needs the same version of Ray, and of Python down to the patch number. constraints.txt pins the
 # packages, also for nodes that start months later. The image fixes Python, so use one Ubuntu release for all nodes.
@@ -32,14 +42,9 @@
 # Fault tolerance: a database's five followers run on different nodes, at most two in a zone. Losing any two nodes or
 # any one zone therefore loses no acknowledged write. Databases also stay available.
 #
-# Partitions: RAY_health_check_failure_threshold leaves it to raylite to declare a node dead. Otherwise a head that was
-# cut off would end the healthy majority when the network heals.
-#
-# Head node: it keeps Ray's state in RocksDB, in ~/ray-gcs. Ray calls that storage alpha. The workers serve for a day
-# without the head (RAY_gcs_rpc_server_reconnect_timeout_s), and the cluster continues when Ray starts there again. If
-# the head's disk may be lost, replace the two RAY_gcs_storage variables with RAY_REDIS_ADDRESS=HOST:PORT. Either way,
-# the head must return at the same IP address. Ray's launcher starts nothing at boot: after a reboot of the head, repeat
-# `ray up`. For machines that return by themselves, see docs/operations/production.md.
+# Head node: docs/operations/head-node.md explains the RAY_gcs and RAY_health_check variables. The head must return at
+# the same IP address. Ray's launcher starts nothing at boot, so repeat `ray up` after a reboot of the head. For
+# machines that return by themselves, see docs/operations/production.md.
 #
 # Autoscaling: raylite runs only on the nodes with the label raylite.io/storage, so Ray removes idle `compute` workers.
 # Autoscaler v2 is turned off. After a restart, it finds the dead head in RocksDB, and stops the head's own instance.

@@ -369,9 +369,11 @@ SETUPS = {
         "^curl": Setup(replace={"8788": "{spare_port}"}, prints=r"(?s)x-d1-bookmark: 0.*replica:news:apac"),
         "# the default": Setup(until_served("sydney", "enam", "primary")),
     },
-    "docs/operations/nodes.md": {"--labels": Setup(NEW_HEAD)},
+    "docs/operations/nodes.md": {
+        "--labels": Setup(f"{NEW_HEAD} --labels=raylite.io/storage=true"),
+        "drain 10.0.3.17$": Setup(UP_ON_NODES, prints="drained"),
+    },
     "docs/operations/head-node.md": {"--address": Setup(NEW_HEAD)},
-    "docs/operations/draining.md": {"drain 10.0.3.17$": Setup(prints="drained")},
     "docs/operations/backups.md": {
         "raylite backup": Setup(f"{UP}; {FILL}", prints="shop"),
         "raylite restore": Setup(START_OVER, then=has_orders()),
