@@ -1,28 +1,112 @@
-"""The command-line reference, from the `--help` output of every command."""
+"""The command-line reference, from the `--help` output of every command.
+
+Each `--help` is complete in itself. The page states only once what several commands repeat.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
 
 import click
 
+from raylite.cli.commands.common import TIME_FORMAT_HELP
 from raylite.cli.main import main
 from tools.reference.markdown import code, page
 
 WIDTH = 100
+COMMON_TERMS = ("NAME", "PATTERN", "--pattern", "--region REGION", "--url URL", "--data DIR", "--json")
+"""The most frequent description of each is the common one. A command with another description keeps its own."""
+MIN_SHARED_LIST_ROWS = 4
+"""A list of this length, such as the output modes, is printed only for the first command that has it."""
+MIN_SHARED_ROW_WORDS = 20
+"""The same for one option with a description of this length."""
+
+Row = tuple[str, str]
+
+
+class _Help(click.HelpFormatter):
+    """One command's help, without the definitions that the page has elsewhere.
+
+    Args:
+        context: The command.
+        common: The rows to leave out.
+        first_users: The command that first printed each row and each list of rows. This help adds its own.
+
+    Attributes:
+        rows: All rows of the complete help.
+    """
+
+    def __init__(
+        self, context: click.Context, common: Collection[Row], first_users: dict[tuple[Row, ...], str]
+    ) -> None:
+        super().__init__(width=WIDTH)
+        self.rows: list[Row] = []
+        self._command = context.command_path
+        self._common = common
+        self._first_users = first_users
+        context.command.format_help(context, self)
+
+    def write_dl(self, rows: Iterable[Row], col_max: int = 30, col_spacing: int = 2) -> None:
+        """Write the rows that are particular to this command."""
+        rows = list(rows)
+        self.rows += rows
+        own = [row for row in rows if row not in self._common and row[0] != "--help"]
+        if not own:
+            del self.buffer[-2:]  # the section's empty line and heading
+        elif len(own) >= MIN_SHARED_LIST_ROWS and (reference := self._earlier_use(*own)):
+            self.write_text(reference)
+        else:
+            super().write_dl([self._shorten(*row) for row in own], col_max, col_spacing)
+
+    def _shorten(self, term: str, description: str) -> Row:
+        description = description.replace(TIME_FORMAT_HELP, 'See "Times".')
+        is_long = len(description.split()) >= MIN_SHARED_ROW_WORDS
+        reference = self._earlier_use((term, description)) if is_long else ""
+        return term, reference or description
+
+    def _earlier_use(self, *rows: Row) -> str:
+        """Return a reference to the first command that has these rows, or "" if that is this command."""
+        first = self._first_users.setdefault(rows, self._command)
+        return "" if first == self._command else f"As in `{first}`."
 
 
 def render() -> str:
     """Return docs/reference/cli.md."""
     root = click.Context(main, info_name="raylite", terminal_width=WIDTH, max_content_width=WIDTH)
-    return page("Command line", "`raylite --help`", code(root.get_help(), "text"), *_commands(root, "##"))
+    commands = list(_commands(root))
+    common = _common_rows(commands)
+    definitions = root.make_formatter()
+    definitions.write_dl(common)
+    blocks = [
+        code(root.get_help(), "text"),
+        "## Common arguments and options",
+        "Every command takes `--help`. The line below each command says which of these it also takes.",
+        code(definitions.getvalue(), "text"),
+        "### Times",
+        TIME_FORMAT_HELP,
+    ]
+    first_users: dict[tuple[Row, ...], str] = {}
+    for context in commands:
+        text = _Help(context, common, first_users)
+        taken = ", ".join(f"`{row[0].split()[0]}`" for row in common if row in text.rows)
+        blocks += [
+            f"{'#' * len(context.command_path.split())} {context.command_path}",
+            code(text.getvalue(), "text"),
+            f"Also takes [{taken}](#common-arguments-and-options)." if taken else "",
+        ]
+    return page("Command line", "`raylite --help`", *blocks)
 
 
-def _commands(parent: click.Context, level: str) -> Iterator[str]:
+def _commands(parent: click.Context) -> Iterator[click.Context]:
     if not isinstance(parent.command, click.Group):
         return
     for name in parent.command.list_commands(parent):
         context = click.Context(parent.command.commands[name], info_name=name, parent=parent)
-        yield f"{level} {context.command_path}"
-        yield code(context.get_help(), "text")
-        yield from _commands(context, f"{level}#")
+        yield context
+        yield from _commands(context)
+
+
+def _common_rows(commands: Iterable[click.Context]) -> list[Row]:
+    counts = Counter(row for context in commands for row in _Help(context, (), {}).rows)
+    return [next(row for row, _ in counts.most_common() if row[0] == term) for term in COMMON_TERMS]
