@@ -43,10 +43,17 @@ PAGES = {
 }
 """Each page's title, and the names in `raylite` with which it begins. `_page_of` places all other names."""
 FIRST = {name: path for path, (_, names) in PAGES.items() for name in names.split()}
-"""The prefix of a docstring whose method keeps working, but is left out of the reference."""
 LINE_LENGTH = 100
 RETURNED = (Running, ActorStatus, Work)
 """The classes that public calls return, although no public module exports them."""
+SHARE_MEMBERS = (raylite.Database, raylite.Result)
+"""Another class that has a member of one of these only refers to its description."""
+COMMON_ARGUMENTS = {
+    "timeout": "The time limit for the call, in seconds. The default is 30.",
+    "token": "The API token for a URL. The default is the environment variable `RAYLITE_TOKEN`.",
+    "progress": "A function that is called periodically with a `Step`, from any thread. It must not block.",
+}
+"""Only the index has these descriptions. A call that describes such an argument in other words keeps its own."""
 INTRODUCTION = """\
 [Errors](errors.md) have their own page. Each async class, such as `AsyncDatabase`, is described with its blocking twin.
 "By URL" gives the [scope](../guides/tokens.md) that a call's token needs.
@@ -60,26 +67,48 @@ _PAGE_NAME = re.compile(r"\bdocs/([\w/-]+\.md)")
 
 
 class Section(NamedTuple):
-    """The text about one function, class or module. `summary` is its line in the index."""
+    """The text about one function, class or module."""
 
     page: str
     module: str
     heading: str
-    summary: str
     text: str
 
 
 def render() -> dict[str, str]:
     """Return the index, docs/reference/python.md, and the pages that it lists, by name."""
     sections = list(_sections())
-    pages, index = {}, [INTRODUCTION]
+    pages = {}
+    index = [INTRODUCTION]
     for path, (title, _) in PAGES.items():
         own = [one for one in sections if one.page == path]
-        linked = (_with_links(f"## {one.heading}\n\n{one.text}", _targets(sections, one)) for one in own)
+        linked = (
+            _with_links(f"## {one.heading}\n\n{_without_common_arguments(one.text)}", _targets(sections, one))
+            for one in own
+        )
         pages[path] = page(title, "the docstrings", "Part of the [Python API](python.md).", *linked)
-        rows = [(_link(one.heading, path, one.heading), _with_links(one.summary, {})) for one in own]
-        index += [f"## {title}", table(("Name", "Summary"), rows)]
-    return pages | {"python": page("Python API", "the docstrings", *index)}
+        index += [f"## {title}", table(("Module", "Names"), _index_rows(own))]
+    common = _with_links(bullets(COMMON_ARGUMENTS.items()), _targets(sections, sections[0]))
+    return pages | {"python": page("Python API", "the docstrings", *index, "## Common arguments", common)}
+
+
+def _index_rows(sections: list[Section]) -> Iterator[tuple[str, str]]:
+    for module in dict.fromkeys(one.module for one in sections):
+        links = {
+            one.heading: _link(one.heading.rpartition(".")[2], one.page, one.heading)
+            for one in sections
+            if one.module == module
+        }
+        has_section = links.pop(module, None)
+        name = _link(module, sections[0].page, module) if has_section else f"`{module}`"
+        yield name, ", ".join(links.values())
+
+
+def _without_common_arguments(text: str) -> str:
+    for name, description in COMMON_ARGUMENTS.items():
+        reference = f"- `{name}`: See [Common arguments](python.md#common-arguments)."
+        text = re.sub(f"^{re.escape(bullets([(name, description)]))}$", reference, text, flags=re.MULTILINE)
+    return text
 
 
 def _sections() -> Iterator[Section]:
@@ -107,10 +136,7 @@ def _sections() -> Iterator[Section]:
 
 
 def _section(module: str, heading: str, value: object, blocks: Iterable[str]) -> Section:
-    summary = Docstring(heading, value.__doc__).text.partition("\n\n")[0]
-    return Section(
-        _page_of(module, heading, value), module, heading, summary, "\n\n".join(filter(None, blocks))
-    )
+    return Section(_page_of(module, heading, value), module, heading, "\n\n".join(filter(None, blocks)))
 
 
 def _page_of(module: str, heading: str, value: object) -> str:
@@ -210,8 +236,9 @@ def _entries(name: str, members: dict[Any, list[str]]) -> Iterator[str]:
     for value, (key, *aliases) in members.items():
         heading = f"{name}.{key}"
         yield f"### {heading}"
-        if value in _members(raylite.Database) and name != "Database":
-            yield f"See `Database.{key}`."
+        owner = next((one.__name__ for one in SHARE_MEMBERS if value in _members(one)), name)
+        if owner != name:
+            yield f"See `{owner}.{key}`."
         elif isinstance(value, property):
             yield Docstring(heading, value.__doc__).markdown()
         else:
@@ -257,9 +284,15 @@ def _signature(head: str, parameters: list[inspect.Parameter], returns: str) -> 
         if one.kind is one.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
             parts.append("*")
         stars = {one.VAR_POSITIONAL: "*", one.VAR_KEYWORD: "**"}.get(one.kind, "")
-        default = "" if one.default is one.empty else f" = {one.default!r}"
+        default = "" if one.default is one.empty else f" = {_default(one.default)}"
         parts.append(f"{stars}{one.name}: {one.annotation}{default}")
     line = f"{head}({', '.join(parts)}) -> {returns}"
     if len(line) <= LINE_LENGTH:
         return line
     return "\n".join([f"{head}(", *(f"    {part}," for part in parts), f") -> {returns}"])
+
+
+def _default(value: object) -> str:
+    if inspect.isclass(value):
+        return value.__name__
+    return "..." if value is ... else repr(value)
