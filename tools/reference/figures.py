@@ -206,33 +206,16 @@ def _cost(results: Results) -> str:
 def _pythons(results: Results) -> str:
     by_version = results["pythons"]["ms"]
     baseline = next(iter(by_version.values()))
-    ratios = {
-        name: [
-            median(ms / theirs for ms, theirs in zip(one[name], turns, strict=True))
-            for one in by_version.values()
-        ]
-        for name, turns in baseline.items()
-    }
-    ratios["**geometric mean**"] = [*map(geometric_mean, zip(*ratios.values(), strict=True))]
-    return table(
-        (f"Relative time, medians of {len(next(iter(baseline.values())))} turns", *by_version),
-        ((name, *(f"{one:.2f}" for one in row)) for name, row in ratios.items()),
-    )
 
-
-def _watch(results: Results) -> str:
-    run = results["watch"]
-
-    def added_ms(one: dict[str, Any], key: str) -> str:
-        return f"{median(one[key]) - median(one['write_ms']):.2f} ms"
+    def relative_time(times: dict[str, list[float]]) -> float:
+        return geometric_mean(
+            median(ms / theirs for ms, theirs in zip(times[name], turns, strict=True))
+            for name, turns in baseline.items()
+        )
 
     return table(
-        (
-            "Time after the write's acknowledgement",
-            "One listener has it",
-            f"{run['crowd']} listeners have it",
-        ),
-        ((one["system"], added_ms(one, "delay_ms"), added_ms(one, "crowd_ms")) for one in run["systems"]),
+        ("Python", *by_version),
+        [("Relative time", *(f"{relative_time(times):.2f}" for times in by_version.values()))],
     )
 
 
@@ -253,12 +236,6 @@ def _regions(results: Results, names: Iterable[str]) -> str:
             for name in names
         ),
     )
-
-
-def _regions_in_full(results: Results) -> str:
-    lookups = results["regions"]["lookups"]
-    places = f"The registry ran in `{lookups['registry']}`, and the routing actor in `{lookups['routing']}`."
-    return f"{_regions(results, _REGIONAL_OPERATIONS)}\n\n{places}"
 
 
 def _regional_requests(results: Results) -> str:
@@ -293,28 +270,6 @@ def _capacity(results: Results) -> str:
 
 def _measurements(*rows: Sequence[str]) -> str:
     return table(("Measurement", "Result"), rows)
-
-
-def _recovery(results: Results) -> str:
-    return _measurements(
-        *(
-            (f"{int(count):,} databases, median of {len(seconds)}", f"{median(seconds):.1f} s")
-            for count, seconds in results["recovery"]["seconds"].items()
-        )
-    )
-
-
-def _outage(results: Results) -> str:
-    run = results["outage"]
-    return _measurements(
-        (f"Rows that {run['tenants']} tenants wrote during the outage", f"{run['backlog_mb']:,.0f} MB"),
-        ("Time until the bucket has them all", f"{run['drain_seconds']:.0f} s"),
-        (f"Failover of the host's {run['killed_databases']} databases", f"{run['failover_seconds']:.1f} s"),
-        ("Reads of the busiest follower", f"{run['read_factor']:.2f} times those rows"),
-        ("Reads of all followers", f"{run['total_read_factor']:.2f} times those rows"),
-        ("Writes that failed and were repeated", f"{run['failed_writes']:,}"),
-        ("Median write meanwhile", f"{run['write_p50_ms']:,.0f} ms"),
-    )
 
 
 def _history(results: Results) -> str:
@@ -401,15 +356,6 @@ def _loading(results: Results) -> str:
     return f"{sizes}\n\n{compared}"
 
 
-def _fork(results: Results) -> str:
-    run = results["fork"]
-    forked = median(run["fork_seconds"])
-    return _measurements(
-        (f"Copy and fsync a file of {run['megabytes']:,.0f} MB", f"{run['copy_seconds']:.1f} s"),
-        ("Fork that database and count its rows", f"{forked:.1f} s ({forked / run['copy_seconds']:.1f}×)"),
-    )
-
-
 def _peak(results: Results) -> str:
     groups: dict[tuple[str, str], list[list[dict[str, Any]]]] = {}
     for series in results["peak"]["series"]:
@@ -443,48 +389,19 @@ def _lowest_share(levels: list[dict[str, Any]]) -> float:
 
 
 def _abuse(results: Results) -> str:
+    quiet, *abusive = results["abuse"]["kinds"]
+    worst = {key: max(one[key] for one in abusive) for key in ("errors", "median_ms", "p99_ms", "peak_mb")}
+    rows = {quiet["what"]: quiet, f"{len(abusive)} kinds of requests: the worst figure of any": worst}
     return table(
         ("The abuser sends", "Other tenant's errors", "Median", "99th percentile", "Gateway's peak memory"),
-        [
+        (
             (
-                one["what"],
+                label,
                 str(one["errors"]),
                 *(_cell(key, one[key]) for key in ("median_ms", "p99_ms")),
                 f"{one['peak_mb']:,} MB",
             )
-            for one in results["abuse"]["kinds"]
-        ],
-    )
-
-
-def _size(results: Results) -> str:
-    run = results["size"]
-    labels = {
-        "fill": f"Fill, at {run['megabytes'] / run['steps']['fill']['seconds']:.0f} MB/s",
-        "failover": "Kill the primary, and write",
-        "replica": "Build a replica while writes continue",
-        "restore": "Restore, to undo five deletions",
-        "verify": "Verify",
-        "past": "First read of the recent past",
-        "fork": "Fork, and read the fork",
-    }
-    return table(
-        (
-            f"Database of {run['megabytes'] / 1000:g} GB",
-            "Time",
-            "Peak disk",
-            "Peak memory",
-            "Largest process",
-        ),
-        (
-            (
-                labels[name],
-                f"{one['seconds']:.1f} s",
-                f"{one['disk_gb']:.0f} GB",
-                f"{one['memory_gb']:.1f} GB",
-                f"{one['largest_process_gb']:.2f} GB",
-            )
-            for name, one in run["steps"].items()
+            for label, one in rows.items()
         ),
     )
 
@@ -505,11 +422,11 @@ def _read_sql(results: Results) -> str:
 def _runs(results: Results) -> str:
     rows_by_machine: dict[str, list[tuple[str, ...]]] = {}
     for run in results.values():
-        machine, _, ray_version = run["machine"].partition(", Ray ")
-        row = (f"`{run['command']}`", run["date"], run.get("commit", ""), ray_version, str(run["load"]))
-        rows_by_machine.setdefault(machine, []).append(row)
+        arguments = run["command"].removeprefix("just bench ").replace(" --json benchmarks/results.json", "")
+        row = (f"`{arguments}`", run["date"], run.get("commit", ""), str(run["load"]))
+        rows_by_machine.setdefault(run["machine"], []).append(row)
     return "\n\n".join(
-        f"Machine: {machine}.\n\n{table(('Command', 'Date', 'Commit', 'Ray', 'Load average at start'), rows)}"
+        f"Machine: {machine}.\n\n{table(('`just bench`', 'Date', 'Commit', 'Load average at start'), rows)}"
         for machine, rows in rows_by_machine.items()
     )
 
@@ -559,7 +476,7 @@ def _wagtail(results: Results) -> str:
 
 _TABLES: dict[str, Callable[[Results], str]] = {
     "conditions": _conditions,
-    "regions": _regions_in_full,
+    "regions": lambda results: _regions(results, _REGIONAL_OPERATIONS),
     "headline": _headline,
     "transactions": _transactions,
     "failures": _failures,
@@ -573,14 +490,9 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "wagtail": _wagtail,
     "peak": _peak,
     "abuse": _abuse,
-    "recovery": _recovery,
-    "outage": _outage,
     "history": _history,
     "loading": _loading,
     "tenants": _tenants,
-    "watch": _watch,
-    "fork": _fork,
-    "size": _size,
     "read-sql": _read_sql,
     "vectors": _vectors,
     "runs": _runs,
