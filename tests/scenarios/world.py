@@ -1,4 +1,15 @@
-"""Cores by name, a clock that moves when told, and the messages on their way between the cores."""
+"""Cores by name, a clock that moves when told, and the messages on their way between the cores.
+
+The position `1/2` means epoch 1, sequence number 2. A scenario's commands include:
+
+- `log 1/1 2/2 2/3*3 2/4{a,b,c}` defines the log entries after 1/1. `*3` splits an entry into three chunks, braces list
+  the followers, and `2/2b` is an entry that conflicts with 2/2.
+- `follower a at=1/2 committed=1/1` starts a follower. `replica`, `primary` and `leader` start the other roles.
+- `p->a AppendRequest epoch=1 chunks=1/1` injects a message from `p` to `a`. `1/1~` is entry 1/1 with a flipped bit.
+- `p->a`, `p->*` and `*->*` deliver pending messages. `drop` loses a message, and `again` duplicates it.
+- `p propose 2/5`, `p lost a` and `a space no` send a local event to one process.
+- `wait 0.5` advances time, and `show p a` prints the state of processes.
+"""
 
 from __future__ import annotations
 
