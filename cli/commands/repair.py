@@ -256,7 +256,7 @@ def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json:
     Neither watches for a cloud provider's spot notices, so run this command from your termination handler.
 
     The command waits until raylite has left the node, and fails if that takes longer than --timeout. The drain then
-    continues in the background, and you can repeat the command. See docs/operations/draining.md.
+    continues in the background, and you can repeat the command. See docs/operations/nodes.md.
     """
     from raylite.cli.printing.progress import show_progress_spinner
     from raylite.client.system.draining import drain_node, undrain_node

@@ -1,4 +1,4 @@
-"""Drains a node, and follows the drain's progress (docs/operations/draining.md)."""
+"""Drains a node, and follows the drain's progress (docs/operations/nodes.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The budget of a gateway: what its clients share, and each client's part of it (docs/reference/gateways.md).
+"""The budget of a gateway: what its clients share, and each client's part of it (docs/operations/gateways.md).
 
 Work for a request takes its memory and slots from the pools here, and calls `Client.pause` between steps.
 """

@@ -1,4 +1,4 @@
-"""Gives up the requests that a gateway cannot serve during a partition (docs/reference/gateways.md).
+"""Gives up the requests that a gateway cannot serve during a partition (docs/operations/gateways.md).
 
 Every request is first tried, because a replica may serve it and all other gateways may be in the same state.
 """

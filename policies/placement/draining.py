@@ -1,4 +1,4 @@
-"""Finds the Ray node to drain, and decides whether its followers leave too (docs/operations/draining.md)."""
+"""Finds the Ray node to drain, and decides whether its followers leave too (docs/operations/nodes.md)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Takes raylite off the nodes that Ray or an operator drains (docs/operations/draining.md).
+"""Takes raylite off the nodes that Ray or an operator drains (docs/operations/nodes.md).
 
 A drain has no state of its own. Ray stores which nodes drain, and each check derives the remaining work from the
 catalogue and from the actors' locations. A new registry therefore continues a drain, and an actor that restarts
@@ -94,7 +94,7 @@ class DrainCoordinator:
                     raise NotAllowed(
                         f"draining node {node[:8]}",
                         f"Nothing was changed, because {_NO_OTHER_NODE_MESSAGE}. Add a node first, or stop raylite "
-                        "with `raylite down`. See docs/operations/draining.md.",
+                        "with `raylite down`. See docs/operations/nodes.md.",
                     )
                 await self._cluster.set_node_drain_requested(node, True)
         if (status := await self.status(GetDrainStatus(node))) is None:

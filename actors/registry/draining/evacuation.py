@@ -1,4 +1,4 @@
-"""Moves the control actors and the gateways off the draining nodes (docs/operations/draining.md)."""
+"""Moves the control actors and the gateways off the draining nodes (docs/operations/nodes.md)."""
 
 from __future__ import annotations
 
