@@ -441,7 +441,7 @@ class Database(DatabaseOrSession):
             limits: The `DatabaseLimits` of the new database. It does not inherit those of this one.
 
         Returns:
-            A handle for the new database. The handle's region is the region of this database's primary.
+            A handle for the new database, in the same region as this handle.
 
         Raises:
             DatabaseExists: A database named `name` already exists.
