@@ -342,7 +342,7 @@ class Archive:
         """Return the results of `list_snapshots` and `list_segments`, from one request if they fit into one page."""
         folder = names.archive_folder(self.database_id)
         # The chunks and the pins sort before the log, and the snapshots after it.
-        page = self.store.list(folder, names.log_folder(self.database_id), one_page=True)
+        page = self.store.list(folder, f"{folder}/l", one_page=True)
         self.was_found_empty = not page
         if len(page) >= PAGE_OBJECTS:
             return self.list_snapshots(), self.list_segments

@@ -58,7 +58,8 @@ class Store(Protocol):
     def list(self, prefix: str, after: str = "", *, one_page: bool = False) -> list[ObjectInfo]:
         """List the objects under the folder `prefix` whose names sort after `after`, in order of name.
 
-        With `one_page`, the store may stop once it has `PAGE_OBJECTS` objects or more.
+        With `one_page`, the store may stop once it has `PAGE_OBJECTS` objects or more. `after` must not be the
+        name of a folder, because SeaweedFS then skips that folder's objects.
         """
 
     def delete(self, name: str) -> None:

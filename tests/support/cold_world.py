@@ -89,7 +89,8 @@ class MemoryStore:
         found = sorted(
             ObjectInfo(name, len(data), modified)
             for name, (data, modified) in self.objects.copy().items()
-            if name.startswith(inside) and name > after
+            # SeaweedFS skips the contents of a folder that `after` names.
+            if name.startswith(inside) and name > after and not name.startswith(f"{after.rstrip('/')}/")
         )[: PAGE_OBJECTS if one_page else None]
         self.listed += len(found)
         self.requests["list"] += max(0, len(found) - 1) // PAGE_OBJECTS

@@ -17,13 +17,14 @@ import pytest
 from benchmarks.s3 import seaweedfs
 from botocore.session import Session
 from tests.releases.stored import rows_of
-from tests.support import store_contract
+from tests.support import cold_world, store_contract
 from tests.support.free_ports import free_port
 from tests.support.local_cli import cli
 from tests.support.mock_bucket import set_dummy_credentials
 
 import raylite
 from raylite.actors.cluster import ray_calls
+from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.listing import iterate_objects
 from raylite.actors.startup.data_directory import DataDirectory
@@ -139,6 +140,16 @@ def test_listing_of_several_pages(server):
     with ThreadPoolExecutor(4) as pool:
         assert all(pool.map(lambda name: store.put(name, b"x"), names))
     assert [one.name for one in iterate_objects(store, "a")] == names
+
+
+def test_archive_ends_with_its_last_segment(server, tmp_path):
+    archive = Archive(open_store(new_url(*server)), cold_world.DATABASE)
+    archive.upload_empty_database_snapshot()
+    with cold_world.Log(tmp_path) as log:
+        log.begin()
+        log.fill(100)
+        cold_world.upload(archive, log, [len(log.entries)])
+        assert archive.read_state().newest_restore_point.bookmark == log.end
 
 
 @pytest.mark.parametrize("size_bytes", [100, 20 << 20])
