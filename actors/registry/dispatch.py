@@ -55,13 +55,17 @@ def handles(
 
 
 class Dispatcher:
-    """The table of handlers. `ensure` returns when a handler's needs are met, or raises."""
+    """The table of handlers. `ensure` returns when a handler's needs are met, or raises.
+
+    Attributes:
+        is_moving: Whether the registry is about to move, so that a running change must respond soon.
+    """
 
     def __init__(self, ensure: Callable[[Needs], Awaitable[None]]) -> None:
         self._ensure = ensure
         self.handlers: dict[type[Operation[Any]], Handler] = {}
         self._running_changes = 0
-        self._is_moving = False
+        self.is_moving = False
 
     def register(self, part: object) -> None:
         """Add the handlers that a part's class declares."""
@@ -75,11 +79,11 @@ class Dispatcher:
     @contextlib.contextmanager
     def refusing_changes(self) -> Generator[None]:
         """Have clients keep their changes for the next registry. They poll `WaitUntilReady` meanwhile."""
-        self._is_moving = True
+        self.is_moving = True
         try:
             yield
         finally:
-            self._is_moving = False
+            self.is_moving = False
 
     async def wait_for_changes(self, seconds: float) -> bool:
         """Wait up to `seconds` until every user's change has its response. Return whether that is so."""
@@ -93,7 +97,7 @@ class Dispatcher:
         if handler is None:
             raise TypeError(f"the registry has no handler for {type(operation).__name__}")
         is_change = handler.needs is Needs.CURRENT_SYSTEM
-        if self._is_moving and (is_change or isinstance(operation, WaitUntilReady)):
+        if self.is_moving and (is_change or isinstance(operation, WaitUntilReady)):
             raise Unreachable("the registry", REGISTRY_MOVING_REASON)
         self._running_changes += is_change
         try:

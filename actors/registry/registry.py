@@ -322,6 +322,7 @@ class Registry:
             self._usage_collector.erase,
             catalogue_primary.flush_to_cold_storage,
             catalogue_primary.quorum_unix_time_us,
+            lambda: self._dispatcher.is_moving,
             settings,
             queue,
         )

@@ -48,6 +48,7 @@ class Eraser:
         erase_usage: Deletes the query statistics of an id.
         upload_catalogue: Returns once cold storage has the catalogue's commits.
         clock_us: Returns the Unix time in microseconds.
+        is_registry_moving: Returns whether a caller must get its response now.
         settings: The system's settings.
         queue: Runs the background work.
     """
@@ -64,6 +65,7 @@ class Eraser:
         erase_usage: Callable[[str], Awaitable[None]],
         upload_catalogue: Callable[[], Awaitable[None]],
         clock_us: Callable[[], int],
+        is_registry_moving: Callable[[], bool],
         settings: Settings,
         queue: WorkQueue,
     ) -> None:
@@ -78,6 +80,7 @@ class Eraser:
         self._erase_usage = erase_usage
         self._upload_catalogue = upload_catalogue
         self._clock_us = clock_us
+        self._is_registry_moving = is_registry_moving
         self._settings = settings
         self._may_have_steps = True
         self._lane = queue.lane(
@@ -166,7 +169,7 @@ class Eraser:
         while True:
             left = await self._store.unerased_places(erased.head)
             reachable = await self._reachable_places()
-            if reachable.isdisjoint(left) or boottime() >= until:
+            if reachable.isdisjoint(left) or boottime() >= until or self._is_registry_moving():
                 break
             await asyncio.sleep(_POLL_SECONDS)
         problems = {one: self._lane.errors.get(one, "the work continues") for one in left if one in reachable}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.catalogue.gate import CatalogueGate
@@ -14,10 +15,14 @@ from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
 from raylite.actors.registry.placement.moves import PRIMARY_DRAIN_TIMEOUT_SECONDS
 from raylite.policies.failover import PrimaryReport
+from raylite.protocol import limits
 from raylite.protocol.quorum import Members
 from raylite.protocol.standby import ClusterView
 from raylite.runtime.ports.registry import FinishChanges, GetClusterView, GetStorageEndpoints
 from raylite.runtime.stream.handshake import Endpoint
+
+_HAND_BACK_SECONDS: Final = 0.6 * limits.ACTOR_CALL_TIMEOUT_SECONDS
+"""Time that a standby gives users' changes to end. One change can take several commits across regions."""
 
 
 class ClusterViewer:
@@ -88,6 +93,6 @@ class ClusterViewer:
     async def finish_changes(self, _: FinishChanges) -> None:
         with self._dispatcher.refusing_changes():
             await asyncio.gather(
-                self._dispatcher.wait_for_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS),
+                self._dispatcher.wait_for_changes(_HAND_BACK_SECONDS),
                 self._databases.finish_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS),
             )

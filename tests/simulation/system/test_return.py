@@ -9,9 +9,10 @@ from tests.simulation.system.region_cases import hosted, run
 from tests.simulation.system.regions import lose_region
 from tests.simulation.system.world import Tenant
 
+from raylite.actors.registry.erasure.eraser import Eraser
 from raylite.client.admin.registry_calls import change_catalogue
-from raylite.protocol.operations import CreateDatabase, DeleteDatabase
-from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
+from raylite.protocol.operations import CreateDatabase, DeleteDatabase, EraseDatabase
+from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, STANDBY_ACTOR_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -49,6 +50,34 @@ def test_changes_wait_for_a_returning_registry(seed):
             await asyncio.gather(*(driver.start(create_and_delete(name)) for name in "ab"))
 
     run(case, [], world.SERVES, seed=seed)
+
+
+def test_slow_erasure_is_answered_before_the_standby_hands_back():
+    async def case(one):
+        await displace_registry(one)
+        driver = one.system.driver("admin", "enam")
+
+        await driver.start(change_catalogue(driver._runtime, CreateDatabase("a"), "a"))
+
+        async def erase_slowly(*arguments):
+            await asyncio.sleep(25)
+            return await erase_place(*arguments)
+
+        erase_place = Eraser._erase_place
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(Eraser, "_erase_place", erase_slowly)
+            registry = one.system.service(REGISTRY_ACTOR_NAME)
+            one.system.start_seconds = 8.0, 8.0  # the standby serves meanwhile
+            await until(lambda: one.system.service(REGISTRY_ACTOR_NAME) is not registry, 90, pause=0.1)
+            await until(
+                lambda: REGISTRY_ACTOR_NAME in one.system.service(STANDBY_ACTOR_NAME)._guests, pause=0.1
+            )
+            await asyncio.sleep(2)  # the client learns of that
+            erasure = await driver.start(change_catalogue(driver._runtime, EraseDatabase(database="a"), "a"))
+        assert erasure.name == "a"
+        assert not erasure.is_complete
+
+    run(case, [], world.SERVES)
 
 
 def test_registry_stays_away_from_nodes_without_cold_storage():
