@@ -56,6 +56,11 @@ class Operation(msgspec.Struct, Generic[ResultT_co], frozen=True):
     effect: ClassVar[Effect]
     seconds: ClassVar[float] = limits.ACTOR_CALL_TIMEOUT_SECONDS
 
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether this request may be sent again after a lost response."""
+        return self.effect is not Effect.ACTS_ONCE
+
     @classmethod
     def result_type(cls) -> Any:
         """Return the type argument."""
@@ -187,6 +192,11 @@ class EraseDatabase(AdminOperation[Erasure], frozen=True):
     effect = Effect.ACTS_ONCE
     accepts_deleted = True
     seconds = limits.ERASE_WAIT_SECONDS + limits.ACTOR_START_TIMEOUT_SECONDS
+
+    @property
+    def is_repeatable(self) -> bool:
+        """With an id, a second attempt cannot reach a namesake."""
+        return bool(self.database_id)
 
 
 class ListDeletedDatabases(AdminOperation[DeletedPage], frozen=True):

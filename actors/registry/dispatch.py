@@ -21,6 +21,8 @@ OperationT = TypeVar("OperationT")
 
 _Method = Callable[[PartT, OperationT], Coroutine[Any, Any, ResultT]]
 _DECLARATION: Final = "_handles"
+_TRANSIT_SECONDS: Final = 1.0
+"""Time in which a change arrives after the registry has responded to its client's `WaitUntilReady`."""
 
 
 class Needs(enum.IntEnum):
@@ -86,8 +88,12 @@ class Dispatcher:
             self.is_moving = False
 
     async def wait_for_changes(self, seconds: float) -> bool:
-        """Wait up to `seconds` until every user's change has its response. Return whether that is so."""
+        """Wait up to `seconds` until every user's change has its response. Return whether that is so.
+
+        A change that is still on its way gets a refusal as its response, so the caller must be `refusing_changes`.
+        """
         until = boottime() + seconds
+        await asyncio.sleep(_TRANSIT_SECONDS)
         while self._running_changes and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
             await asyncio.sleep(seconds / 100)
         return not self._running_changes

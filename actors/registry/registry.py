@@ -149,6 +149,7 @@ class Registry:
         self._settings = settings
         self._cluster = cluster
         self._gate = gate = CatalogueGate(catalogue_primary, settings.config)
+        self._dispatcher = Dispatcher(gate.ensure)
         spawn = catalogue_primary.spawn
         self._queue = queue = WorkQueue(spawn)
         self._catalogue = catalogue = Catalogue(self._catalogue_id, catalogue_primary.execute)
@@ -352,6 +353,7 @@ class Registry:
                 self._placer,
                 locations,
                 reconciler,
+                self._dispatcher,
             ),
             self._follower_reconciler,
             self._log_audit,
@@ -362,7 +364,6 @@ class Registry:
         self._dead_nodes = queue.lane(
             "Ray's dead nodes could not be removed", self._remove_dead_nodes, 1, Backoff(3.0, 3.0)
         )
-        self._dispatcher = Dispatcher(gate.ensure)
         self._viewer: ClusterViewer = ClusterViewer(
             catalogue_primary, gate, databases, surveyor, locations, hosts, self._own_health, self._dispatcher
         )

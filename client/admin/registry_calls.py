@@ -25,7 +25,7 @@ ResultT = TypeVar("ResultT")
 
 async def ask_registry(runtime: Runtime, operation: ops.Operation[ResultT]) -> ResultT:
     """Send a repeatable operation. Retry for a limited time while the registry is away or has no quorum."""
-    assert operation.effect is not ops.Effect.ACTS_ONCE, "a retry would perform it twice"
+    assert operation.is_repeatable, "a retry would perform it twice"
     until = boottime() + limits.ACTOR_START_TIMEOUT_SECONDS
     registry = runtime.actor_client.registry
     return await retry(lambda: registry.perform(operation, max(0.1, until - boottime())), patience(runtime))
@@ -44,6 +44,9 @@ async def change_catalogue(runtime: Runtime, operation: ops.Operation[ResultT], 
         OutcomeUnknown: `subject` may or may not have changed.
     """
     doubt: OutcomeUnknown | None = None
+    if not operation.is_repeatable:
+        # A registry that has just responded to this read also responds to the change, even if it then moves.
+        await ask_registry(runtime, WaitUntilReady())
 
     async def attempt() -> ResultT:
         nonlocal doubt
@@ -57,8 +60,13 @@ async def change_catalogue(runtime: Runtime, operation: ops.Operation[ResultT], 
                 raise
             raise doubt from error  # an earlier attempt may have made the change
 
-    is_repeatable = operation.effect is ops.Effect.SETS
-    return await retry(attempt, {OutcomeUnknown: operation.seconds / 2 if is_repeatable else 0.0})
+    seconds = operation.seconds / 2 if operation.is_repeatable else 0.0
+    try:
+        return await retry(attempt, {OutcomeUnknown: seconds})
+    except DatabaseNotFound as error:
+        if doubt is None:
+            raise
+        raise doubt from error
 
 
 async def _send_to_staying_registry(

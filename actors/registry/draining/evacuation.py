@@ -10,6 +10,7 @@ from typing import Final
 from raylite.actors.host.host import Host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
+from raylite.actors.registry.dispatch import Dispatcher
 from raylite.actors.registry.followers.surveyor import FollowerNodeMonitor
 from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.locations import ActorLocations
@@ -63,7 +64,9 @@ class NodeEvacuator:
         placer: Placer,
         locations: ActorLocations,
         reconciler: DatabaseActorReconciler,
+        dispatcher: Dispatcher,
     ) -> None:
+        self._dispatcher = dispatcher
         self._placer = placer
         self._locations = locations
         self._reconciler = reconciler
@@ -181,9 +184,13 @@ class NodeEvacuator:
 
         An interrupted change is safe, but its caller would not learn the outcome.
         """
-        await self._databases.finish_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS)
-        log.write_log_event(log.LogEvent("state", f"moving the registry off node {node[:8]}"))
-        await self._cluster.move_registry(ROUTING_ACTOR_NAME, node)
+        with self._dispatcher.refusing_changes():
+            await asyncio.gather(
+                self._dispatcher.wait_for_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS),
+                self._databases.finish_changes(PRIMARY_DRAIN_TIMEOUT_SECONDS),
+            )
+            log.write_log_event(log.LogEvent("state", f"moving the registry off node {node[:8]}"))
+            await self._cluster.move_registry(ROUTING_ACTOR_NAME, node)
 
 
 def _evacuation_order_of_actor(actor: str) -> int:

@@ -10,9 +10,10 @@ from tests.simulation.system.regions import lose_region
 from tests.simulation.system.world import Tenant
 
 from raylite.actors.registry.erasure.eraser import Eraser
-from raylite.client.admin.registry_calls import change_catalogue
+from raylite.client.admin.registry_calls import ask_registry, change_catalogue
 from raylite.protocol.operations import CreateDatabase, DeleteDatabase, EraseDatabase
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, STANDBY_ACTOR_NAME
+from raylite.runtime.ports.registry import StartDrain
 
 pytestmark = pytest.mark.slow
 
@@ -32,24 +33,43 @@ def test_registry_returns_to_the_region_of_the_head():
     run(case, hosted("enam", "weur"))
 
 
+async def change_until_the_registry_has_moved(one):
+    """Start a creation and a deletion in a distant region four times a second, so that some are always on their way."""
+    driver, registry = one.system.driver("admin", "apac"), one.system.service(REGISTRY_ACTOR_NAME)
+
+    async def create_and_delete(name):
+        await change_catalogue(driver._runtime, CreateDatabase(name), name)
+        await change_catalogue(driver._runtime, DeleteDatabase(database=name), name)
+
+    changes = []
+    async with asyncio.timeout(60):
+        while (now := one.system.service(REGISTRY_ACTOR_NAME)) in (None, registry) or not now._gate.is_open:
+            changes.append(driver.start(create_and_delete(f"db-{len(changes)}")))
+            await asyncio.sleep(0.25)
+        await asyncio.gather(*changes)
+
+
 @pytest.mark.parametrize("seed", [1, 2])
 def test_changes_wait_for_a_returning_registry(seed):
     async def case(one):
         await displace_registry(one)
-        driver = one.system.driver("admin", "enam")
-
-        async def create_and_delete(name):
-            while one.region_of(REGISTRY_ACTOR_NAME) != "enam":
-                await change_catalogue(driver._runtime, CreateDatabase(name), name)
-                await change_catalogue(driver._runtime, DeleteDatabase(database=name), name)
-
         registry = one.system.service(REGISTRY_ACTOR_NAME)
         await asyncio.sleep(35)
         assert one.system.service(REGISTRY_ACTOR_NAME) is registry
-        async with asyncio.timeout(60):
-            await asyncio.gather(*(driver.start(create_and_delete(name)) for name in "ab"))
+        await change_until_the_registry_has_moved(one)
+        assert one.region_of(REGISTRY_ACTOR_NAME) == "enam"
 
     run(case, [], world.SERVES, seed=seed)
+
+
+def test_changes_wait_for_a_registry_that_leaves_a_draining_node():
+    async def case(one):
+        driver = one.system.driver("operator", "enam")
+        node = one.system._node_ids[one.node_of(REGISTRY_ACTOR_NAME)]
+        await driver.start(ask_registry(driver._runtime, StartDrain(node)))
+        await change_until_the_registry_has_moved(one)
+
+    run(case, [], world.SERVES)
 
 
 def test_slow_erasure_is_answered_before_the_standby_hands_back():
