@@ -16,6 +16,7 @@ from raylite.policies.placement.replication import ReplicationSetting
 from raylite.protocol import operations as ops
 from raylite.protocol.features.erasure import Erasure
 from raylite.protocol.tokens import Grant, Scope
+from raylite.runtime.ports.registry import FindDatabaseId
 
 ResultT = TypeVar("ResultT")
 
@@ -91,6 +92,11 @@ class RegistryAdmin:
             for region in ReplicationSetting.parse(operation.replication).regions:
                 await check_region_is_known(runtime.settings, region)
             return replace(operation, near=self._region or client_region(runtime.settings))
+        if isinstance(operation, ops.EraseDatabase) and not operation.database_id:
+            # An erasure can outlast a registry that moves, so it must be repeatable.
+            return replace(
+                operation, database_id=await ask_registry(runtime, FindDatabaseId(operation.database))
+            )
         if isinstance(operation, ops.RevokeToken) and (operation.database or operation.pattern):
             return replace(operation, database_id=(await tokens.token_target(runtime, operation))[1])
         return operation

@@ -123,6 +123,14 @@ class LookUp(Operation[DatabaseEntry], frozen=True):
     effect = Effect.READS
 
 
+class FindDatabaseId(Operation[str], frozen=True):
+    """Get the id of the database with this name, or "". Unlike `LookUp`, this needs none of its followers."""
+
+    name: str
+
+    effect = Effect.READS
+
+
 class GetLocation(Operation[tuple[DatabaseEntry, LocationStatus]], frozen=True):
     """Get a database's entry as `LookUp` does, what its followers survive, and the progress of its move."""
 

@@ -6,7 +6,13 @@ from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.dispatch import Needs, handles
 from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
-from raylite.runtime.ports.registry import GetLimits, ListEntries, ListEntriesById, LocateProcesses
+from raylite.runtime.ports.registry import (
+    FindDatabaseId,
+    GetLimits,
+    ListEntries,
+    ListEntriesById,
+    LocateProcesses,
+)
 
 
 class CatalogueReader:
@@ -15,6 +21,11 @@ class CatalogueReader:
     def __init__(self, databases: DatabaseEntryStore) -> None:
         self._catalogue = databases.catalogue
         self._awake = databases.awake_databases
+
+    @handles(FindDatabaseId, Needs.QUORUM)
+    async def find_id(self, operation: FindDatabaseId) -> str:
+        entry = await self._catalogue.find_by_name(operation.name)
+        return entry.database_id if entry else ""
 
     @handles(ListEntries, Needs.QUORUM)
     async def list_page(self, operation: ListEntries) -> PageOfDatabaseEntries:
