@@ -21,8 +21,8 @@ from raylite.protocol.standby import ClusterView
 from raylite.runtime.ports.registry import FinishChanges, GetClusterView, GetStorageEndpoints
 from raylite.runtime.stream.handshake import Endpoint
 
-_HAND_BACK_SECONDS: Final = 0.6 * limits.ACTOR_CALL_TIMEOUT_SECONDS
-"""Time that a standby gives users' changes to end. One change can take several commits across regions."""
+_HAND_BACK_SECONDS: Final = 0.9 * limits.ACTOR_STATUS_TIMEOUT_SECONDS
+"""Time that a standby gives users' changes to end. It is less than the next registry waits before it takes over."""
 
 
 class ClusterViewer:
