@@ -57,17 +57,18 @@ def handles(
 
 
 class Dispatcher:
-    """The table of handlers. `ensure` returns when a handler's needs are met, or raises.
-
-    Attributes:
-        is_moving: Whether the registry is about to move, so that a running change must respond soon.
-    """
+    """The table of handlers. `ensure` returns when a handler's needs are met, or raises."""
 
     def __init__(self, ensure: Callable[[Needs], Awaitable[None]]) -> None:
         self._ensure = ensure
         self.handlers: dict[type[Operation[Any]], Handler] = {}
         self._running_changes = 0
-        self.is_moving = False
+        self._moves = 0
+
+    @property
+    def is_moving(self) -> bool:
+        """Whether the registry is about to move, so that a running change must respond soon."""
+        return self._moves > 0
 
     def register(self, part: object) -> None:
         """Add the handlers that a part's class declares."""
@@ -81,11 +82,11 @@ class Dispatcher:
     @contextlib.contextmanager
     def refusing_changes(self) -> Generator[None]:
         """Have clients keep their changes for the next registry. They poll `WaitUntilReady` meanwhile."""
-        self.is_moving = True
+        self._moves += 1
         try:
             yield
         finally:
-            self.is_moving = False
+            self._moves -= 1
 
     async def wait_for_changes(self, seconds: float) -> bool:
         """Wait up to `seconds` until every user's change has its response. Return whether that is so.
