@@ -196,7 +196,7 @@ class EraseDatabase(AdminOperation[Erasure], frozen=True):
     @property
     def is_repeatable(self) -> bool:
         """With an id, a second attempt cannot reach a namesake."""
-        return bool(self.database_id)
+        return bool(self.database_id) or is_database_id(self.database)
 
 
 class ListDeletedDatabases(AdminOperation[DeletedPage], frozen=True):

@@ -94,9 +94,8 @@ class RegistryAdmin:
             return replace(operation, near=self._region or client_region(runtime.settings))
         if isinstance(operation, ops.EraseDatabase) and not operation.database_id:
             # An erasure can outlast a registry that moves, so it must be repeatable.
-            return replace(
-                operation, database_id=await ask_registry(runtime, FindDatabaseId(operation.database))
-            )
+            found = await ask_registry(runtime, FindDatabaseId(operation.database))
+            return replace(operation, database=found or operation.database)
         if isinstance(operation, ops.RevokeToken) and (operation.database or operation.pattern):
             return replace(operation, database_id=(await tokens.token_target(runtime, operation))[1])
         return operation

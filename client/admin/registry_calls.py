@@ -10,6 +10,7 @@ from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import (
     DatabaseNotFound,
+    Invalid,
     NoQuorum,
     OutcomeUnknown,
     Unavailable,
@@ -63,7 +64,7 @@ async def change_catalogue(runtime: Runtime, operation: ops.Operation[ResultT], 
     seconds = operation.seconds / 2 if operation.is_repeatable else 0.0
     try:
         return await retry(attempt, {OutcomeUnknown: seconds})
-    except DatabaseNotFound as error:
+    except Invalid as error:
         if doubt is None:
             raise
         raise doubt from error

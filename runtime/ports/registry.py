@@ -124,9 +124,9 @@ class LookUp(Operation[DatabaseEntry], frozen=True):
 
 
 class FindDatabaseId(Operation[str], frozen=True):
-    """Get the id of the database with this name, or "". Unlike `LookUp`, this needs none of its followers."""
+    """Get the id of the database with this id or name, or "". Unlike `LookUp`, this needs none of its followers."""
 
-    name: str
+    key: str
 
     effect = Effect.READS
 

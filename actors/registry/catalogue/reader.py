@@ -6,6 +6,7 @@ from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.dispatch import Needs, handles
 from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
 from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
+from raylite.protocol.errors import DatabaseNotFound
 from raylite.runtime.ports.registry import (
     FindDatabaseId,
     GetLimits,
@@ -24,8 +25,10 @@ class CatalogueReader:
 
     @handles(FindDatabaseId, Needs.QUORUM)
     async def find_id(self, operation: FindDatabaseId) -> str:
-        entry = await self._catalogue.find_by_name(operation.name)
-        return entry.database_id if entry else ""
+        try:
+            return (await self._catalogue.get_by_id_or_name(operation.key)).database_id
+        except DatabaseNotFound:
+            return ""
 
     @handles(ListEntries, Needs.QUORUM)
     async def list_page(self, operation: ListEntries) -> PageOfDatabaseEntries:

@@ -100,7 +100,7 @@ class Eraser:
             return await self._wait_and_report(erased)
         except Error as error:  # its text could say that nothing was changed
             reason = f"the erasure continues, but its progress is not known ({error.summary})"
-            raise OutcomeUnknown(operation.database, reason) from error
+            raise OutcomeUnknown(erased.name or erased.head, reason) from error
 
     async def _begin(self, key: str, database_id: str) -> Erased:
         """Record the erasure of the existing database with this name or id, or else of a deleted one.

@@ -416,23 +416,25 @@ def test_refused_retry_does_not_deny_the_first_attempt(send, db, faults, monkeyp
     assert db.info().limits.protected
 
 
-def test_erasure_is_repeated_after_a_lost_response(send, db, faults):
-    database_id = db.info().database_id
-    faults.append(LOST)
-    assert send(ops.EraseDatabase(database=db.name)).database_id == database_id
-    assert not faults
-
-
-def test_repeated_erasure_spares_a_namesake(send, db, monkeypatch):
+def test_erasure_is_repeated_after_a_lost_response_and_spares_a_namesake(send, db, monkeypatch):
     async def lose_response(perform, operation):
-        await perform(operation)
-        await perform(ops.CreateDatabase(db.name))
-        raise LOST
+        report = await perform(operation)
+        if not namesakes:
+            namesakes.append(await perform(ops.CreateDatabase(db.name)))
+            raise LOST
+        return report
 
+    database_id, namesakes = db.info().database_id, []
     intercept(monkeypatch, ops.EraseDatabase, lose_response)
+    assert send(ops.EraseDatabase(database=db.name)).database_id == database_id
+    assert raylite.list_databases(db.name) == [db.name]
+
+
+def test_refusal_of_a_repeated_erasure_does_not_deny_the_first_attempt(send, db, faults):
+    faults.extend([LOST, raylite.NotAllowed("changing a replaced system", "")])
     with pytest.raises(raylite.OutcomeUnknown):
         send(ops.EraseDatabase(database=db.name))
-    assert raylite.list_databases(db.name) == [db.name]
+    assert not raylite.list_databases(db.name)
 
 
 def test_other_change_is_not_retried(send, db, faults):
