@@ -237,6 +237,11 @@ class RenameDatabase(AdminOperation[DatabaseInfo], frozen=True):
         if is_database_id(checked_database_name(self.new_name)):
             raise InvalidName(self.new_name, "a name must not have the form of a database id")
 
+    @property
+    def is_repeatable(self) -> bool:
+        """With an id, a second attempt finds that the database has its new name."""
+        return bool(self.database_id)
+
 
 class UndeleteDatabase(AdminOperation[DatabaseInfo], frozen=True):
     """Recover a deleted database from cold storage. `database` can also be its id."""

@@ -92,9 +92,11 @@ class RegistryAdmin:
             for region in ReplicationSetting.parse(operation.replication).regions:
                 await check_region_is_known(runtime.settings, region)
             return replace(operation, near=self._region or client_region(runtime.settings))
-        if isinstance(operation, ops.EraseDatabase) and not operation.database_id:
-            # An erasure can outlast a registry that moves, so it must be repeatable.
+        if isinstance(operation, ops.EraseDatabase | ops.RenameDatabase) and not operation.database_id:
+            # These can outlast a registry that moves. The id makes them repeatable.
             found = await ask_registry(runtime, FindDatabaseId(operation.database))
+            if isinstance(operation, ops.RenameDatabase):
+                return replace(operation, database_id=found)
             return replace(operation, database=found or operation.database)
         if isinstance(operation, ops.RevokeToken) and (operation.database or operation.pattern):
             return replace(operation, database_id=(await tokens.token_target(runtime, operation))[1])

@@ -52,8 +52,11 @@ class DatabaseRenamer:
             return describe_entry(await self._databases.get(name, database_id), self._settings)
         first, second = sorted((name, new_name))
         async with self._databases.lock_database_name(first), self._databases.lock_database_name(second):
+            holder = await self._databases.catalogue.find_by_name(new_name)
+            if holder and holder.database_id == database_id:  # an earlier attempt has succeeded
+                return describe_entry(holder, self._settings)
             entry = await self._databases.get(name, database_id)
-            if await self._databases.catalogue.find_by_name(new_name):
+            if holder:
                 raise DatabaseExists(new_name)
             await self._reconciler.reconcile(new_name)  # the actors of a former namesake must be gone
             renamed = _with_name(entry, new_name)

@@ -437,6 +437,14 @@ def test_refusal_of_a_repeated_erasure_does_not_deny_the_first_attempt(send, db,
     assert not raylite.list_databases(db.name)
 
 
+def test_rename_is_repeated_after_a_lost_response(send, db, faults):
+    name, database_id = db.name, db.info().database_id
+    faults.append(LOST)
+    renamed = send(ops.RenameDatabase(f"{name}-new", database=name))
+    assert (renamed.name, renamed.database_id) == (f"{name}-new", database_id)
+    assert not faults
+
+
 def test_other_change_is_not_retried(send, db, faults):
     faults.extend([LOST, LOST])
     with pytest.raises(raylite.OutcomeUnknown, match=f"{db.name}-new"):

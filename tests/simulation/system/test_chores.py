@@ -97,22 +97,27 @@ def test_rename_needs_no_cold_storage(config):
     [(DatabaseActorReconciler, "stop_primary", "shop"), (Catalogue, "rename", "store")],
     ids=["before the commit", "after the commit"],
 )
-def test_registry_dies_during_a_rename(config, owner, step, name):
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["sent once", "repeated"])
+def test_registry_dies_during_a_rename(config, owner, step, name, is_repeated):
     async def use(system, driver):
         await shop_with(driver, 1)
         original = getattr(owner, step)
 
         async def then_die(*arguments):
             await original(*arguments)
+            setattr(owner, step, original)
             system.loop.call_soon(system.kill, "registry")
             await asyncio.sleep(60)
 
         setattr(owner, step, then_die)
-        with pytest.raises(Error) as raised:
-            await rename(driver)
-        assert raised.value.may_have_applied
-        assert [one.name for one in (await admin_of(driver).send(ops.ListDatabases())).databases] == [name]
-        await insert(database := await driver.connect(name), 2)
+        if is_repeated:
+            assert (await rename(driver)).name == "store"
+        else:
+            with pytest.raises(Error):
+                await driver.peers.registry.perform(ops.RenameDatabase("store", database="shop"))
+        (listed,) = (await admin_of(driver).send(ops.ListDatabases())).databases
+        assert listed.name == ("store" if is_repeated else name)
+        await insert(database := await driver.connect(listed.name), 2)
         assert await rows(database) == [1, 2]
 
     used(use, config=config)
