@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from raylite.client.admin.by_registry import RegistryAdmin
+from raylite.client.admin.registry_calls import ask_registry
 from raylite.client.database import AsyncDatabase
 from raylite.client.handles import open_database_handle
 from raylite.client.regions import node_region
@@ -142,7 +143,7 @@ class GatewayDatabaseManager:
             check_regions_allowed(entry.name, (region,), entry.allowed_regions, advice)
 
     async def lookup(self, name: str) -> DatabaseEntry:
-        return await retry(lambda: self._actors.registry.perform(LookUp(name)), REGISTRY_PATIENCE)
+        return await ask_registry(self._runtime, LookUp(name))
 
     async def open(self, name: str) -> AsyncDatabase:
         return open_database_handle(self._runtime, await self.lookup(name), self._region)

@@ -14,6 +14,7 @@ from raylite.client.catalogue import choose_admin
 from raylite.protocol import operations as ops
 from raylite.protocol.hosting import PlacementMode
 from raylite.router.background import background
+from raylite.runtime.ports.registry import LookUp
 
 _numbers = count()
 CHECKS = {}
@@ -443,6 +444,20 @@ def test_rename_is_repeated_after_a_lost_response(send, db, faults):
     renamed = send(ops.RenameDatabase(f"{name}-new", database=name))
     assert (renamed.name, renamed.database_id) == (f"{name}-new", database_id)
     assert not faults
+
+
+def test_change_waits_for_a_slow_lookup(send, db, monkeypatch):
+    async def respond_late(perform, operation):
+        if not late:
+            late.append(operation)
+            raise LOST
+        return await perform(operation)
+
+    late = []
+    monkeypatch.setattr("raylite.gateway.databases.REGISTRY_PATIENCE", {})  # a query would have given up
+    intercept(monkeypatch, LookUp, respond_late)
+    assert send(ops.CreateToken(f"for-{db.name}", "read", database=db.name)).database == db.name
+    assert late
 
 
 def test_other_change_is_not_retried(send, db, faults):
