@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -26,12 +27,14 @@ from raylite.protocol.operations import EraseDatabase
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import Settings
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.retry import back_off
 from raylite.runtime.platform.work_queue import WorkQueue
 
 _MAX_CONCURRENT_PLACES: Final = 32
 _STEPS_PER_BATCH: Final = 16
 _RETRY_BACKOFF: Final = Backoff(0.1, 10.0)
-_POLL_SECONDS: Final = 0.1
+_POLL_BACKOFF: Final = Backoff(0.1, 0.5)
+"""Each poll reads the catalogue, and many erasures can wait for the same slow node."""
 
 
 class Eraser:
@@ -166,12 +169,12 @@ class Eraser:
         """Wait a limited time for the places that can be reached, and return what remains."""
         until = boottime() + limits.ERASE_WAIT_SECONDS
         await self._schedule_due_places()
-        while True:
+        for attempt in itertools.count():
             left = await self._store.unerased_places(erased.head)
             reachable = await self._reachable_places()
             if reachable.isdisjoint(left) or boottime() >= until or self._is_registry_moving():
                 break
-            await asyncio.sleep(_POLL_SECONDS)
+            await back_off(_POLL_BACKOFF, attempt)
         problems = {one: self._lane.errors.get(one, "the work continues") for one in left if one in reachable}
         return await self._remains.report(erased, [one for one in left if one not in reachable], problems)
 
