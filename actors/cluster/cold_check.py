@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Mapping
 from functools import partial
 
-from raylite.actors.cluster import nodes, survey
-from raylite.actors.cold import encryption, marker, probe
-from raylite.actors.cold.folder_store import open_store
+from raylite.actors.cluster import nodes, ray_calls, survey
+from raylite.actors.cold.node_check import probe_cold_storage
 from raylite.actors.startup import cold_move
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.placement.storage_nodes import nodes_for_new_followers
@@ -14,6 +15,7 @@ from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import Node, Settings
 from raylite.runtime.platform.paths import node_data_directory
+from raylite.runtime.platform.retry import retry
 
 
 def find_cold_storage_problems(settings: Settings) -> str:
@@ -24,12 +26,12 @@ def find_cold_storage_problems(settings: Settings) -> str:
     plan = nodes.load_registry_start_args() if settings.cold else None
     if plan is None:
         return ""
-    node_ids = {site.node for site in plan.sites}
     live = nodes.live_nodes()
-    storage = [node for node in live if node.id in node_ids]
+    followers = {site.node: site.follower for site in plan.sites}
+    # A task needs a new process, which a node that is catching up after an outage can hardly start in time.
+    failed = asyncio.run(_ask_followers({one.id: followers[one.id] for one in live if one.id in followers}))
     if not settings.simulated_region_names:
-        storage += nodes_for_new_followers(live, node_ids, plan.goal)
-    failed = find_failing_nodes(storage, settings)
+        failed |= find_failing_nodes(nodes_for_new_followers(live, {*followers}, plan.goal), settings)
     # A head that has just restarted still lists the nodes that died while it was down.
     remaining = {node.id for node in nodes.live_nodes()}
     problems = survey.describe_node_failures({node: why for node, why in failed.items() if node in remaining})
@@ -42,6 +44,21 @@ def find_cold_storage_problems(settings: Settings) -> str:
     )
 
 
+async def _ask_followers(followers_by_node: Mapping[str, str]) -> dict[str, str]:
+    """Have followers test cold storage, and return the reasons for failures by node id."""
+    seconds = limits.NODE_DISK_SCAN_TIMEOUT_SECONDS
+
+    async def ask(follower: str) -> str:
+        call = partial(ray_calls.call_top_level_actor, follower, "find_cold_storage_problem", seconds=seconds)
+        try:
+            return str(await retry(call, {Unreachable: seconds}))  # it may be restarting
+        except Unreachable as error:
+            return f"the check did not finish ({error.summary})"
+
+    problems = await asyncio.gather(*map(ask, followers_by_node.values()))
+    return {node: problem for node, problem in zip(followers_by_node, problems, strict=True) if problem}
+
+
 def find_failing_nodes(
     storage: list[Node], settings: Settings, seconds: float = limits.NODE_DISK_SCAN_TIMEOUT_SECONDS
 ) -> dict[str, str]:
@@ -50,17 +67,6 @@ def find_failing_nodes(
     passed = nodes.run_on_nodes(storage, partial(probe_cold_storage, settings), failed, seconds=seconds)
     silent = f"the check did not finish within {seconds:g} s"
     return {node.id: failed.get(node.id, silent) for node in storage if node.id not in passed}
-
-
-def probe_cold_storage(settings: Settings) -> bool:
-    """Read, write, list and delete an object in cold storage, as a primary does. Raise the store's error on failure."""
-    for one in settings.cold_stores:
-        store = open_store(one.cold, limits.NODE_DISK_SCAN_TIMEOUT_SECONDS / 3)
-        marker.check_store_owner(store, settings.system_id)
-        encryption.check_key(store, marker.read_store_owner(store))
-        store.now()  # writes, lists and deletes an object
-        probe.check_conditional_writes(store)
-    return True
 
 
 def read_log_starts(storage: list[Node], data_dir: str) -> list[cold_move.LogStart]:

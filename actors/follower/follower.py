@@ -13,6 +13,7 @@ from functools import partial
 from math import inf
 
 from raylite.actors.cold.catch_up import open_archive
+from raylite.actors.cold.node_check import probe_cold_storage
 from raylite.actors.cold.prefetch import prefetch
 from raylite.actors.cold.recovery import read_archived_history
 from raylite.actors.core.history import LogHistory
@@ -123,6 +124,14 @@ class Follower(ActorService):
         """Raise an `Error` if the database has cold storage that this node cannot read."""
         if self.settings.cold:
             await asyncio.to_thread(open_archive, self.settings, database_id)
+
+    async def find_cold_storage_problem(self) -> str:
+        """Return why this node cannot read, write, list or delete objects in cold storage, or ""."""
+        try:
+            await asyncio.to_thread(probe_cold_storage, self.settings)
+        except Error as error:
+            return error.summary
+        return ""
 
     async def node_health(self) -> tuple[str, Endpoint]:
         """Return why this node's disk cannot take primaries, or "", and where this follower listens."""

@@ -7,8 +7,8 @@ from tests.support.s3_server import Server
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.actors.cluster.cold_check import probe_cold_storage
 from raylite.actors.cluster.recovery import begin_recovery_from_cold_storage
+from raylite.actors.cold.node_check import probe_cold_storage
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.client import lifecycle
 from raylite.client.process import process

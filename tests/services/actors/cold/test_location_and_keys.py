@@ -13,8 +13,8 @@ from tests.support.marked_rows import MARKER, files_with_marker, filled
 import raylite
 from raylite import http
 from raylite.actors.cluster import ray_calls
-from raylite.actors.cluster.cold_check import probe_cold_storage
 from raylite.actors.cold import connections
+from raylite.actors.cold.node_check import probe_cold_storage
 from raylite.actors.startup.cold_location import claim_cold_storage
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.cli.lifecycle import cluster

@@ -5,12 +5,14 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from raylite.actors.cluster import nodes, system
+from raylite.actors.cluster import nodes, ray_calls, system
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder_store import FolderStore, open_store
+from raylite.actors.follower.follower import Follower
 from raylite.cli.lifecycle import cluster
 from raylite.cli.main import main
-from raylite.protocol.errors import Error, NotAllowed
+from raylite.protocol import limits
+from raylite.protocol.errors import NotAllowed, Unreachable
 from raylite.protocol.regions import Regions
 from raylite.protocol.system import FollowerLocation, FollowerNodeCountTarget, Node, Settings
 
@@ -28,6 +30,7 @@ def up(tmp_path, monkeypatch):
         "load_registry_start_args",
         lambda: SimpleNamespace(settings=settings, sites=sites, goal=FollowerNodeCountTarget(2)),
     )
+    monkeypatch.setattr(limits, "NODE_DISK_SCAN_TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(nodes, "has_system_stopped", lambda: False)
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(name, "local") for name in "abc"])
     monkeypatch.setattr(
@@ -36,17 +39,20 @@ def up(tmp_path, monkeypatch):
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
 
     def run(fault, *options):
-        def on_nodes(asked, work, failed, seconds):
-            assert [node.id for node in asked] == ["a", "b"]
-            passed = {"a": work()}
-            try:
-                if fault(cold) != "silent":
-                    passed["b"] = work()
-            except Error as error:
-                failed["b"] = error.summary
-            return passed
+        async def call(follower, method, seconds):
+            if follower == "follower:0":
+                return ""
+            if fault(cold) == "silent":
+                raise Unreachable(follower, "no response")
+            return await getattr(Follower, method)(SimpleNamespace(settings=settings))
 
-        monkeypatch.setattr(nodes, "run_on_nodes", on_nodes)
+        def run_task(asked, work, failed, seconds):
+            tasks.extend(node.id for node in asked)
+            return {}
+
+        run.tasks = tasks = []
+        monkeypatch.setattr(ray_calls, "call_top_level_actor", call)
+        monkeypatch.setattr(nodes, "run_on_nodes", run_task)
         options = [option.format(cold=cold) for option in options]
         return CliRunner().invoke(main, ["up", "--data", str(tmp_path), *options])
 
@@ -57,10 +63,19 @@ def unshared(cold):
     (cold / marker.FIRST_OWNER_MARKER_NAME).unlink()
 
 
-def test_access_from_every_node_passes(up):
+def test_access_from_every_node_passes_without_a_new_process(up):
     result = up(lambda _: None, "--cold", "{cold}")
     assert result.exit_code == 0
     assert "cold storage" not in result.stderr
+    assert not up.tasks
+
+
+def test_node_that_awaits_a_follower_is_checked_by_a_task(up):
+    nodes.load_registry_start_args().sites.pop()
+    result = up(lambda _: None, "--cold", "{cold}")
+    assert result.exit_code == 1
+    assert up.tasks
+    assert f"(node {up.tasks[0]}: the check did not finish" in result.stderr
 
 
 @pytest.mark.parametrize(
