@@ -28,8 +28,10 @@ def find_cold_storage_problems(settings: Settings) -> str:
         return ""
     live = nodes.live_nodes()
     followers = {site.node: site.follower for site in plan.sites}
+    # A drain stops the node's follower.
+    staying = {one.id: followers[one.id] for one in live if one.id in followers and not one.draining}
     # A task needs a new process, which a node that is catching up after an outage can hardly start in time.
-    failed = asyncio.run(_ask_followers({one.id: followers[one.id] for one in live if one.id in followers}))
+    failed = asyncio.run(_ask_followers(staying))
     if not settings.simulated_region_names:
         failed |= find_failing_nodes(nodes_for_new_followers(live, {*followers}, plan.goal), settings)
     # A head that has just restarted still lists the nodes that died while it was down.

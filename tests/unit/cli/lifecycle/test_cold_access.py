@@ -99,6 +99,12 @@ def test_node_that_turns_out_to_be_dead_does_not_fail_the_command(up, monkeypatc
     assert "cold storage" not in result.stderr
 
 
+def test_drained_node_does_not_fail_the_command(up, monkeypatch):
+    live = [Node(name, "local", draining=name == "b") for name in "ab"]
+    monkeypatch.setattr(nodes, "live_nodes", lambda: live)
+    assert up(lambda _: "silent", "--cold", "{cold}").exit_code == 0
+
+
 def test_read_only_access_fails_the_command(up, monkeypatch):
     def refuse(*_):
         raise NotAllowed("writing", "Check the credentials.")
