@@ -12,6 +12,7 @@ from raylite.protocol.errors import (
     DatabaseNotFound,
     Invalid,
     NoQuorum,
+    NotPrimary,
     OutcomeUnknown,
     Unavailable,
     Unreachable,
@@ -35,7 +36,8 @@ async def ask_registry(runtime: Runtime, operation: ops.Operation[ResultT]) -> R
 def patience(runtime: Runtime) -> dict[type[Exception], float]:
     """Return the errors of a registry that is away, and the seconds for which a read is repeated after them."""
     seconds = limits.ACTOR_START_TIMEOUT_SECONDS
-    return {NoQuorum: min(runtime.settings.config.query_seconds, seconds), Unreachable: seconds}
+    without_quorum = min(runtime.settings.config.query_seconds, seconds)
+    return {NoQuorum: without_quorum, NotPrimary: without_quorum, Unreachable: seconds}
 
 
 async def change_catalogue(runtime: Runtime, operation: ops.Operation[ResultT], subject: str) -> ResultT:

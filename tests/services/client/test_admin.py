@@ -12,6 +12,7 @@ import raylite
 from raylite.actors.registry.lifecycle.relocation import Relocator
 from raylite.client.catalogue import choose_admin
 from raylite.protocol import operations as ops
+from raylite.protocol.errors import NotPrimary
 from raylite.protocol.hosting import PlacementMode
 from raylite.router.background import background
 from raylite.runtime.ports.registry import LookUp
@@ -446,11 +447,12 @@ def test_rename_is_repeated_after_a_lost_response(send, db, faults):
     assert not faults
 
 
-def test_change_waits_for_a_slow_lookup(send, db, monkeypatch):
+@pytest.mark.parametrize("error", [LOST, NotPrimary("registry", 0)], ids=["busy", "replaced"])
+def test_change_waits_for_a_slow_lookup(send, db, monkeypatch, error):
     async def respond_late(perform, operation):
         if not late:
             late.append(operation)
-            raise LOST
+            raise error
         return await perform(operation)
 
     late = []
