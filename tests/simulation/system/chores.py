@@ -7,6 +7,7 @@ import asyncio
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from random import Random
 
@@ -18,6 +19,7 @@ from tests.simulation.system.sleep import sleep_often
 from tests.simulation.system.system import REGIONS, System
 from tests.support.marker_search import files_with, holds
 
+from raylite.actors.registry.erasure.store import COLD_STORAGE
 from raylite.actors.registry.lifecycle import removal
 from raylite.client.admin.by_registry import RegistryAdmin
 from raylite.client.handles import open_database_handle
@@ -108,7 +110,7 @@ class Campaign:
         self.send = admin_of(self.driver).send
         self.faults = Faults(system, Random(f"faults {system.seed}"))
         self.tenants, self.steps, self.numbers, self.day = [], Counter(), count(), 0
-        self.reported_forks = []
+        self.reported_forks, self.partly_reported = [], []
 
     @property
     def living(self):
@@ -256,6 +258,8 @@ class Campaign:
         report = await retry(lambda: self.send(ops.EraseDatabase(database=tenant.database_id)), PATIENCE)
         self.steps["erases at once" if report.is_complete else "erases later"] += 1
         self.reported_forks += report.forks
+        if any(one.startswith(COLD_STORAGE) for one in report.problems):
+            self.partly_reported.append(report.database_id)
         await writes
 
     async def erase_if_abandoned(self, fork):
@@ -277,6 +281,9 @@ class Campaign:
                 while (await retry(lambda: self.send(ops.ListDeletedDatabases()), PATIENCE)).databases:
                     await self.pass_days(1)  # the pin of an abandoned fork lasts a day
             async with asyncio.timeout(200):
+                while self.partly_reported:  # only cold storage knows the abandoned copies
+                    again = partial(self.send, ops.EraseDatabase(database=self.partly_reported.pop()))
+                    self.reported_forks += (await retry(again, PATIENCE)).forks
                 while self.reported_forks:
                     await self.erase_if_abandoned(self.reported_forks.pop())
             await asyncio.sleep(40)  # the repetitions
