@@ -202,6 +202,9 @@ class ReplicaDatabase:
                 raise
             except Error:
                 generation = DatabaseFileGeneration.take_over_previous_file(directory, self._database_id)
+                if generation.replay_target_position and not generation.applied_position.sequence:
+                    # SQLite cannot open a download that has stopped before page 1.
+                    generation = DatabaseFileGeneration.create_empty(directory, self._database_id, "")
         return generation, generation.applied_position != before
 
     def _rebuild_file_at_position(
