@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
 
 import msgspec
 
 from raylite.actors.primary.primary import Primary
+from raylite.protocol import limits
 from raylite.protocol.config import Config
 from raylite.protocol.query import Answer, Failure, Query
 from raylite.protocol.quorum import Members
@@ -15,6 +18,8 @@ from raylite.protocol.system import REGISTRY_ACTOR_NAME, PrimaryConfig, Settings
 from raylite.runtime.platform.machine import boottime, wall_us
 from raylite.runtime.ports.cluster import ActorEnvironment
 from raylite.runtime.ports.registry import RegistryPort
+
+_QUORUM_POLL_SECONDS: Final = 0.05
 
 
 class CataloguePrimary(Primary):
@@ -56,6 +61,7 @@ class CataloguePrimary(Primary):
         self._get_registry_problems = problems
         self.backup_time_us = 0
         self._summarized_bookmark = ""
+        self._quorum_missed_at: float | None = None
 
     def log_summary(self, status: ActorStatus) -> None:
         """Log a summary only if the catalogue has changed, because even an idle registry reads it."""
@@ -97,7 +103,17 @@ class CataloguePrimary(Primary):
         )
 
     async def execute(self, query: Query) -> Answer | Failure:
-        """Run one of the registry's queries on the catalogue's database."""
+        """Run one of the registry's queries on the catalogue's database.
+
+        After a stall of this process, all followers seem silent. The first queries therefore wait for their replies.
+        """
+        while not self.has_quorum():
+            self._quorum_missed_at = self._quorum_missed_at or boottime()
+            if boottime() - self._quorum_missed_at >= limits.PEER_UNRESPONSIVE_SECONDS:
+                break
+            await asyncio.sleep(_QUORUM_POLL_SECONDS)
+        else:
+            self._quorum_missed_at = None
         return await self._run_query_when_database_open(query)
 
     @property

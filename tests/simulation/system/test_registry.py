@@ -61,6 +61,26 @@ def test_registry_survives_losing_its_quorum_at_startup() -> None:
     used(use)
 
 
+def test_change_survives_a_stall_of_the_registry(monkeypatch):
+    find_by_name = Catalogue.find_by_name
+
+    async def use(system, driver):
+        await prepared(driver, "shop")
+        registry, stalls = system.actors[REGISTRY_ACTOR_NAME], []
+
+        async def after_a_stall(self, name, **options):
+            stalls.append(name)
+            for peer in registry.service.catalogue_primary._leader_state().peers.values():
+                peer.last_reply_at -= limits.PEER_UNRESPONSIVE_SECONDS
+            return await find_by_name(self, name, **options)
+
+        monkeypatch.setattr(Catalogue, "find_by_name", after_a_stall)
+        await driver.peers.registry.perform(CreateDatabase("other", "enam"))
+        assert stalls
+
+    used(use)
+
+
 def test_hung_followers_of_one_database_do_not_block_others() -> None:
     """The registry must not hold its lock while it waits for a database's followers."""
 
