@@ -95,6 +95,7 @@ async def interrupted_migration(folder: Path, names: Sequence[str]) -> dict[str,
         "raylite.cli.main",
         "migrations",
         "apply",
+        "--pattern",
         PATTERN,
         "--data",
         str(folder / "raylite"),
@@ -107,7 +108,6 @@ async def interrupted_migration(folder: Path, names: Sequence[str]) -> dict[str,
             cwd=folder,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.DEVNULL,
         )
 
     began, first = time.monotonic(), await start()
