@@ -202,12 +202,13 @@ class PageOfDatabaseEntries(msgspec.Struct, frozen=True):
 class RoutingTable(msgspec.Struct, frozen=True):
     """The primary and replicas of each database by name, either complete or as a change to an earlier table.
 
-    A table with a higher version replaces one with a lower version.
+    A table with a higher version replaces one with a lower version. A large one comes as a first part and changes.
 
     Attributes:
         base_version: The version to which this change applies, or 0 for a complete table.
         removed_databases: The databases that no longer have a route.
         avoided_replicas: All dedicated replicas that are moving, or whose node is lost or has a full disk.
+        has_more: Whether the next change has further routes that were due.
     """
 
     version: int
@@ -215,6 +216,7 @@ class RoutingTable(msgspec.Struct, frozen=True):
     base_version: int = 0
     removed_databases: tuple[str, ...] = ()
     avoided_replicas: frozenset[str] = frozenset()
+    has_more: bool = False
 
 
 @make_json_encodable

@@ -9,8 +9,10 @@ import msgspec
 from raylite.protocol.catalogue import ActorPlacement, RouteEntry
 from raylite.protocol.status import ActorHealth
 
-MAX_CACHED_ROUTES_PER_CLIENT: Final = 10_000
+MAX_CACHED_ROUTES_PER_CLIENT: Final = 50_000
 """Maximum number of databases whose routes one client caches and subscribes to."""
+ROUTES_PER_MESSAGE: Final = 1000
+"""The most routes in a message to or from the routing actor. Handling one must not stall an event loop."""
 
 
 class RouteChanges(msgspec.Struct, frozen=True):
@@ -41,3 +43,8 @@ class RouteChanges(msgspec.Struct, frozen=True):
 def replicas_and_primary(route: RouteEntry) -> tuple[ActorPlacement, ...]:
     """Return the locations of a database's replicas, followed by the location of its primary."""
     return (*route.replicas, route.primary)
+
+
+def take_newest_names(changed: dict[str, None]) -> list[str]:
+    """Remove and return the last `ROUTES_PER_MESSAGE` names of an ordered set."""
+    return [changed.popitem()[0] for _ in range(min(len(changed), ROUTES_PER_MESSAGE))][::-1]

@@ -27,6 +27,8 @@ class Routing:
         self._actor_environment = environment
         self._routes: dict[str, RouteEntry] = {}
         self._table_version = 0
+        self._has_had_whole_table = False
+        self._awaited_names: set[str] = set()  # the earlier routes that a whole table has not named yet
         self._pickled_policy = b""
         self._policy_failure = ""
         self._avoided_replicas: frozenset[str] = frozenset()
@@ -55,17 +57,20 @@ class Routing:
             self._table_version,
         ):
             return
-        if not self._table_version:
-            self._subscriptions.notify_all_subscribers(routes=True)
         self._table_version = table.version
         if table.avoided_replicas != self._avoided_replicas:
             self._avoided_replicas = table.avoided_replicas
             self._subscriptions.notify_all_subscribers()
-        gone = (
-            table.removed_databases
-            if table.base_version
-            else [name for name in self._routes if name not in table.routes]
-        )
+        if not table.base_version:
+            self._awaited_names = set(self._routes)
+        self._awaited_names.difference_update(table.routes)
+        gone = [*table.removed_databases]
+        if not table.has_more:
+            gone += sorted(self._awaited_names)
+            self._awaited_names = set()
+            if not self._has_had_whole_table:
+                self._has_had_whole_table = True
+                self._subscriptions.notify_all_subscribers(routes=True)
         changed = [name for name, route in table.routes.items() if self._routes.get(name) != route]
         for name in changed:
             self._routes[name] = table.routes[name]
@@ -129,8 +134,12 @@ class Routing:
         subscriber = self._subscriptions.renew_or_create_subscription(subscription)
         await subscriber.wait_for_change(version)
         names = subscriber.take_changed_databases(version)
-        # Before the first table, a missing route says nothing about the database.
-        routes = {name: self._routes.get(name) for name in names} if self._table_version else {}
+        # Before the end of the first table, a missing route says nothing about the database.
+        routes = {
+            name: self._routes.get(name)
+            for name in names
+            if self._has_had_whole_table or name in self._routes
+        }
         actors = (copy.actor for route in routes.values() if route for copy in replicas_and_primary(route))
         health = {
             actor: self._health_monitor.health_by_actor[actor]

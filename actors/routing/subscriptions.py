@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from raylite.protocol import limits
-from raylite.protocol.routes import MAX_CACHED_ROUTES_PER_CLIENT
+from raylite.protocol.routes import MAX_CACHED_ROUTES_PER_CLIENT, take_newest_names
 from raylite.runtime.platform.machine import token_hex
 from raylite.runtime.platform.tasks import wait_for_event
 
@@ -39,7 +39,7 @@ class ClientRouteSubscription:
         self.needs_routing_policy = True
         self.has_changes_event = asyncio.Event()
         self.has_changes_event.set()
-        self._last_databases: dict[str, None] = {}
+        self._last_databases: list[str] = []
 
     async def wait_for_change(self, acknowledged: int) -> None:
         """Wait up to `ROUTE_LONG_POLL_SECONDS` for a change to a subscribed route.
@@ -55,17 +55,20 @@ class ClientRouteSubscription:
         """Advance the response version, and return the names of the databases whose routes the response must carry.
 
         These are the changed databases and, if the client missed the last response, the databases in that response.
+        The oldest changes beyond `ROUTES_PER_MESSAGE` stay for the next response.
         """
         if acknowledged != self.last_response_version:  # the client did not receive the last response
             self.changed_databases |= {
                 name: None for name in self._last_databases if name in self.database_names
             }
             self.needs_routing_policy = True
-        self._last_databases = self.changed_databases
-        self.changed_databases = {}
+        self._last_databases = take_newest_names(self.changed_databases)
         self.last_response_version += 1
-        self.has_changes_event.clear()
-        return [*self._last_databases]
+        if self.changed_databases:
+            self.has_changes_event.set()
+        else:
+            self.has_changes_event.clear()
+        return self._last_databases
 
 
 class ClientRouteSubscriptions:
@@ -115,7 +118,7 @@ class ClientRouteSubscriptions:
         """Mark these databases as changed, and end the long polls of the clients that subscribe to them."""
         for name in names:
             for one in self._by_database.get(name, {}).values():
-                one.changed_databases[name] = None
+                one.changed_databases[name] = one.changed_databases.pop(name, None)
                 one.has_changes_event.set()
 
     def notify_all_subscribers(self, *, policy: bool = False, routes: bool = False) -> None:

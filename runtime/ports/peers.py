@@ -12,6 +12,7 @@ from raylite.protocol import limits
 from raylite.protocol.errors import Error, Unreachable
 from raylite.protocol.hosting import is_primary_or_replica
 from raylite.protocol.lru import BoundedStringKeyCache
+from raylite.protocol.routes import MAX_CACHED_ROUTES_PER_CLIENT
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.actors import CommonActorMethods, RoutingActorMethods
@@ -33,7 +34,7 @@ from raylite.runtime.stream.handshake import Endpoint
 
 ResultT = TypeVar("ResultT")
 
-_MAX_CACHED_ACTOR_LOCATIONS: Final = 10_000
+_MAX_CACHED_ACTOR_LOCATIONS: Final = MAX_CACHED_ROUTES_PER_CLIENT
 """The number of primaries and replicas whose locations a process caches."""
 _HOST_LOOKUP_BATCH_SECONDS: Final = 0.1
 """Pause between two requests that ask the registry for actors' hosts. Lookups made meanwhile share a request."""

@@ -17,6 +17,7 @@ from raylite.actors.service.service import ActorService
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseState, RoutingTable
 from raylite.protocol.errors import Error
+from raylite.protocol.routes import take_newest_names
 from raylite.protocol.system import ROUTING_ACTOR_NAME
 from raylite.runtime.ports.cluster import Cluster
 from raylite.runtime.ports.registry import PublishRoutingTable
@@ -56,7 +57,7 @@ class RoutePublisher:
     def mark_route_changed(self, name: str) -> None:
         """Mark a database's route as changed, so that it is sent to the routing actor soon."""
         if self._delivered_version or self._lock.locked():  # otherwise the next message has every route
-            self._changed_names[name] = None
+            self._changed_names[name] = self._changed_names.pop(name, None)
         self._changed.set()
 
     def set_failed_replicas(self, replicas: frozenset[str]) -> None:
@@ -94,41 +95,48 @@ class RoutePublisher:
 
         After a failure, `check_routing_actor` repairs the table.
         """
+        has_more = True
         with contextlib.suppress(Error, TimeoutError):
-            async with asyncio.timeout(limits.ACTOR_CALL_TIMEOUT_SECONDS):
-                await self.publish(whole=False)
+            while has_more:
+                async with asyncio.timeout(limits.ACTOR_CALL_TIMEOUT_SECONDS):
+                    has_more = await self._publish_page(starts_over=False)
 
     @handles(PublishRoutingTable, Needs.QUORUM)
     async def publish_on_request(self, _: PublishRoutingTable) -> None:
         await self.publish()
 
-    async def publish(self, *, whole: bool = True) -> None:
-        """Send all routes to the routing actor, or only the changed routes if `whole` is false.
+    async def publish(self) -> None:
+        """Send all routes to the routing actor. Raises an `Error` if they cannot be delivered."""
+        has_more = await self._publish_page(starts_over=True)
+        while has_more:
+            has_more = await self._publish_page(starts_over=False)
 
-        Raises an `Error` if they cannot be delivered.
-        """
+    async def _publish_page(self, *, starts_over: bool) -> bool:
+        """Send a page of routes, and return whether others still wait. A failover overtakes a whole table."""
         async with self._lock:
-            since = 0 if whole else self._delivered_version
-            changed = self._changed_names
+            since = 0 if starts_over else self._delivered_version
             entries = self._awake.entries_by_name
             avoided = self._failed_replicas | self._starting_replicas
-            if since and not changed and avoided == self._sent_avoided_replicas:
-                return
+            if not since:
+                unchanged = (name for name in entries if name not in self._changed_names)
+                self._changed_names = dict.fromkeys((*unchanged, *self._changed_names))
+            elif not self._changed_names and avoided == self._sent_avoided_replicas:
+                return False
+            names = take_newest_names(self._changed_names)
             routes = {
                 name: entries[name].route
-                for name in (changed if since else entries)
+                for name in names
                 if name in entries and entries[name].state is DatabaseState.ACTIVE
             }
-            gone = tuple(name for name in changed if name not in routes) if since else ()
             table = RoutingTable(
                 self._versions.next_version(),
                 routes,
                 base_version=since,
-                removed_databases=gone,
+                removed_databases=tuple(name for name in names if name not in routes),
                 avoided_replicas=avoided,
+                has_more=bool(self._changed_names),
             )
-            self._changed_names, self._sent_avoided_replicas = {}, avoided
-            self._delivered_version = 0
+            self._sent_avoided_replicas, self._delivered_version = avoided, 0
             if ROUTING_ACTOR_NAME in self._standby.notice.stands_in_for:
                 await self._standby.call(
                     ROUTING_ACTOR_NAME, "publish", table, seconds=limits.ACTOR_CALL_TIMEOUT_SECONDS
@@ -137,6 +145,9 @@ class RoutePublisher:
                 async with self._standby.fail_at_takeover(ROUTING_ACTOR_NAME):
                     await self._cluster.publish_routing_table(table)
             self._delivered_version = table.version
+            if table.has_more:
+                self._changed.set()  # the caller may give up
+            return table.has_more
 
     async def check_routing_actor(self, check_lease: Callable[[], Awaitable[None]]) -> None:
         """Resend the routing table if the routing actor's is out of date, and replace that actor if it hangs.

@@ -117,6 +117,36 @@ def test_routing_actor_ignores_older_tables_and_changes_to_other_versions() -> N
     in_world(case)
 
 
+def test_whole_table_in_parts_withdraws_routes_only_at_its_end():
+    async def case(world):
+        await using(world, "first", "second", "gone")
+        await world.routing.publish(
+            RoutingTable(2, {"first": database("first", OTHER_HOST).route}, has_more=True)
+        )
+        await asyncio.sleep(1)
+        assert [host_of(world, one) for one in ("first", "second", "gone")] == [OTHER_HOST, HOST, HOST]
+        await world.routing.publish(RoutingTable(3, {"second": database("second").route}, base_version=2))
+        await asyncio.sleep(1)
+        assert [host_of(world, one) for one in ("first", "second", "gone")] == [OTHER_HOST, HOST, None]
+
+    in_world(case)
+
+
+def test_many_changed_routes_reach_a_client_in_pages(monkeypatch):
+    monkeypatch.setattr("raylite.protocol.routes.ROUTES_PER_MESSAGE", 2)
+    names = [f"t{number}" for number in range(7)]
+
+    async def case(world):
+        await using(world, *names)
+        await world.add(*(database(name, OTHER_HOST) for name in names))
+        await asyncio.sleep(0.01)
+        assert world.routes_sent == 2
+        await asyncio.sleep(0.2)
+        assert (world.routes_sent, {host_of(world, name) for name in names}) == (7, {OTHER_HOST})
+
+    in_world(case)
+
+
 def test_client_subscribes_again_at_a_new_routing_actor_which_keeps_the_policy() -> None:
     async def case(world: World) -> None:
         await using(world, "shop")
