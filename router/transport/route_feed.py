@@ -15,6 +15,8 @@ from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
 
 SUBSCRIPTION_BATCH_DELAY_SECONDS: Final = 0.05
 """The delay before subscribing to new databases, so that it does not compete with a database's first query."""
+PAUSE_BETWEEN_SUBSCRIPTIONS_SECONDS: Final = 0.25
+"""Pause between two updates of the subscription. Each costs two calls, and a failed query asks the registry anyway."""
 PAUSE_BETWEEN_POLLS_SECONDS: Final = 0.02
 """Pause between polls, which lets a burst of changes travel in one response."""
 
@@ -95,4 +97,4 @@ class RouteSubscription:
             except Error:
                 for name in batch:
                     self.on_database_added_or_removed(name)
-                await asyncio.sleep(limits.RETRY_DELAY_SECONDS)
+            await asyncio.sleep(PAUSE_BETWEEN_SUBSCRIPTIONS_SECONDS)
