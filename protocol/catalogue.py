@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -145,8 +145,12 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         """The process of each primary or replica that should be running. The primary comes first."""
         if self.state is not DatabaseState.ACTIVE:
             return {}
-        route = self.route
-        return {one.actor: one.process for one in (route.primary, *route.replicas)}
+        replicas = (replica_actor_name(self.name, region) for region in self._started_replica_regions)
+        return {actor: self.process_of(actor) for actor in (primary_actor_name(self.name), *replicas)}
+
+    @property
+    def _started_replica_regions(self) -> list[str]:
+        return [region for region in self.replica_regions if region not in self.on_demand_regions]
 
     def with_state(self, state: DatabaseState) -> DatabaseEntry:
         """Return a copy of this catalogue entry in `state`, with no primary or replica assigned to a host actor.
@@ -184,12 +188,20 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         def placed(actor: str, region: str) -> ActorPlacement:
             return ActorPlacement(actor, region, self.process_of(actor))
 
-        started = (region for region in self.replica_regions if region not in self.on_demand_regions)
+        started = self._started_replica_regions
         replicas = tuple(placed(replica_actor_name(self.name, region), region) for region in started)
         primary = placed(primary_actor_name(self.name), self.region)
         return RouteEntry(
             self.database_id, self.name, primary, replicas, self.on_demand_regions, self.placement_mode
         )
+
+
+def primaries_by_process(entries: Iterable[DatabaseEntry]) -> dict[str, dict[str, str]]:
+    """Return the names of the databases, by the process of the primary and then by id."""
+    found: dict[str, dict[str, str]] = {}
+    for entry in entries:
+        found.setdefault(entry.primary_process, {})[entry.database_id] = entry.name
+    return found
 
 
 class PageOfDatabaseEntries(msgspec.Struct, frozen=True):

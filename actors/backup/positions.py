@@ -15,7 +15,7 @@ from raylite.actors.cold.fork import fork_start_position
 from raylite.actors.primary.primary import Primary
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark, empty_log_bookmark
-from raylite.protocol.catalogue import DatabaseEntry
+from raylite.protocol.catalogue import DatabaseEntry, primaries_by_process
 from raylite.protocol.errors import DatabaseNotFound, Error, Unavailable
 from raylite.protocol.jurisdictions import id_suffix_of
 from raylite.protocol.quorum import Member, is_quorum
@@ -32,7 +32,7 @@ ItemT = TypeVar("ItemT")
 
 _UPLOAD_SECONDS: Final = 2 * limits.COLD_FLUSH_TIMEOUT_SECONDS
 _ROUND_SECONDS: Final = 5 * limits.COLD_FLUSH_TIMEOUT_SECONDS
-"""The time for the uploads of all databases together, so that their timeouts do not add up."""
+"""The time without a finished upload after which the others are given up, so that their timeouts do not add up."""
 _FAILOVER_SECONDS: Final = 20.0
 """How long a call is retried while its actor is unavailable."""
 _CONCURRENT_CALLS: Final = 16
@@ -83,16 +83,15 @@ async def read_positions(
         entries = [one for one in entries if one.database_id not in kept]
     found |= await _ask_followers(call, [one for one in entries if one.is_hibernating])
 
-    async def ask(primary: Primary, entry: DatabaseEntry) -> None:
-        found[entry.database_id] = await _position(
-            entry.name, primary.upload_commit_position(entry.database_id)
-        )
+    async def ask(primary: Primary, name: str, database_id: str) -> None:
+        found[database_id] = await _position(name, primary.upload_commit_position(database_id))
+        if found[database_id].bookmark and not deadline.expired():
+            deadline.reschedule(asyncio.get_running_loop().time() + _ROUND_SECONDS)
 
+    awake = primaries_by_process(one for one in entries if not one.is_hibernating)
     with suppress(TimeoutError):
-        async with asyncio.timeout(_ROUND_SECONDS):
-            await for_each_primary(
-                call, (one for one in entries if not one.is_hibernating), ask, _UPLOAD_SECONDS
-            )
+        async with asyncio.timeout(_ROUND_SECONDS) as deadline:
+            await for_each_primary(call, awake, ask, _UPLOAD_SECONDS)
     return found
 
 

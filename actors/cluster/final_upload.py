@@ -12,8 +12,9 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from enum import Enum
+from itertools import islice, starmap
 from typing import Final
 
 import msgspec
@@ -34,12 +35,10 @@ from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.host.host import Host
 from raylite.actors.primary.primary import Primary
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Error, Unreachable, UnsupportedVersion
-from raylite.protocol.hosting import HOST_ACTOR_NAME_PREFIX
+from raylite.protocol.hosting import GUESTS_PER_MESSAGE, HOST_ACTOR_NAME_PREFIX, is_host
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, primary_actor_name
-from raylite.runtime.ports.listing import list_databases
-from raylite.runtime.ports.registry import CollectUsage, RegistryClient
+from raylite.runtime.ports.registry import CollectUsage, ListAwakePrimaries, RegistryClient
 from raylite.runtime.ports.rpc import ActorMethodCaller, make_actor_proxy
 
 CLUSTER_JOIN_TIMEOUT_SECONDS: Final = 30
@@ -60,9 +59,6 @@ UPLOAD_SUBPROCESS_TIMEOUT_SECONDS: Final = (
     + 3 * limits.ACTOR_CALL_TIMEOUT_SECONDS
 )
 _MAX_FAILURES_IN_REPORT: Final = 5
-
-PrimaryUploadStep = Callable[[Primary, str, str], Awaitable[None]]
-"""An async operation on one primary. It gets a proxy for the primary, its actor name and its database's id."""
 
 
 class UploadOutcome(Enum):
@@ -204,14 +200,6 @@ async def upload_awake_databases(
         closing: Whether the cluster is stopped next. After a successful upload, each primary then stops
             accepting queries, and uploads the writes that it has accepted meanwhile.
     """
-
-    async def flush(primary: Primary, _actor: str, _database_id: str) -> None:
-        await primary.flush_to_cold_storage()
-
-    async def close(primary: Primary, actor: str, database_id: str) -> None:
-        if await primary.quiesce(database_id, 0.0, False) is None:
-            raise Unreachable(actor, "the primary is restarting")
-
     # The catalogue goes last, but a database that cannot upload must not hold it or the others back.
     early: list[asyncio.Task[object]] = [
         *(
@@ -229,12 +217,16 @@ async def upload_awake_databases(
             for one in hosts
         ),
     ]
-    failures = await _run_on_every_primary(call, registry_id, flush, PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS)
+    failures = await _upload_every_primary(
+        call, registry_id, PRE_QUIESCE_UPLOAD_TIMEOUT_SECONDS, quiesces=False
+    )
     for task in early:
         task.cancel()
     await asyncio.gather(*early, return_exceptions=True)
     if closing and not failures:
-        failures = await _run_on_every_primary(call, registry_id, close, PRIMARY_QUIESCE_TIMEOUT_SECONDS)
+        failures = await _upload_every_primary(
+            call, registry_id, PRIMARY_QUIESCE_TIMEOUT_SECONDS, quiesces=True
+        )
     if not failures:
         return UploadReport(UploadOutcome.COMPLETE)
     named = [f"{actor} ({reason})" for actor, reason in sorted(failures.items())[:_MAX_FAILURES_IN_REPORT]]
@@ -242,10 +234,10 @@ async def upload_awake_databases(
     return UploadReport(UploadOutcome.FAILED, f"the upload failed for {', '.join(named)}{more}")
 
 
-async def _run_on_every_primary(
-    call: ActorMethodCaller, registry_id: str, step: PrimaryUploadStep, seconds: float
+async def _upload_every_primary(
+    call: ActorMethodCaller, registry_id: str, seconds: float, *, quiesces: bool
 ) -> dict[str, str]:
-    """Run `step` on the primary of each database that is not hibernating, then on the catalogue's primary.
+    """Have the primary of each database that is not hibernating upload its log, and then the catalogue's primary.
 
     Failures are retried for up to `seconds`. Return the reasons for those that remain, by actor name. The
     databases are listed again after each round, because they may wake, hibernate or be deleted meanwhile.
@@ -254,38 +246,48 @@ async def _run_on_every_primary(
     done: set[str] = set()
     failures: dict[str, str] = {}
 
-    async def attempt(primary: Primary, actor: str, database_id: str) -> None:
+    async def upload(primary: Primary, name: str, database_id: str) -> None:
+        actor = REGISTRY_ACTOR_NAME if database_id == registry_id else primary_actor_name(name)
         try:
-            await step(primary, actor, database_id)
+            if not quiesces:
+                await primary.flush_to_cold_storage()
+            elif await primary.quiesce(database_id, 0.0, False) is None:
+                raise Unreachable(actor, "the primary is restarting")
         except Error as error:
             failures[actor] = error.summary
         else:
             done.add(database_id)
             del failures[actor]
 
-    async def attempt_database(primary: Primary, entry: DatabaseEntry) -> None:
-        await attempt(primary, primary_actor_name(entry.name), entry.database_id)
+    async def upload_guests(process: str, names: dict[str, str]) -> None:
+        """A host answers for its sleepers in batches, because a call for each would outlast `seconds`."""
+        host, left = make_actor_proxy(Host, call, process, seconds), iter([*names.items()])
+        with contextlib.suppress(Error):  # the single calls report it
+            while is_host(process) and (batch := dict(islice(left, GUESTS_PER_MESSAGE))):
+                for database_id in await host.find_sleepers(batch, quiesces):
+                    done.add(database_id)
+                    del failures[primary_actor_name(names.pop(database_id))]
+        await for_each_primary(call, {process: names}, upload, seconds)
 
     try:
         async with asyncio.timeout(seconds):
             while registry_id not in done:
                 try:
-                    awake = await list_databases(call, awake=True, seconds=seconds)
+                    awake = await RegistryClient(call).perform(ListAwakePrimaries(), seconds)
                 except Error as error:
                     failures[REGISTRY_ACTOR_NAME] = error.summary
                 else:
-                    pending = [
-                        one for one in awake if one.members is not None and one.database_id not in done
-                    ]
-                    actors = [primary_actor_name(one.name) for one in pending] or [REGISTRY_ACTOR_NAME]
-                    failures = {actor: failures.get(actor, silent) for actor in actors}
-                    if pending:
-                        await for_each_primary(call, pending, attempt_database, seconds)
+                    pending = {
+                        process: {one: name for one, name in names.items() if one not in done}
+                        for process, names in awake.items()
+                    }
+                    actors = [primary_actor_name(one) for names in pending.values() for one in names.values()]
+                    failures = {one: failures.get(one, silent) for one in actors or [REGISTRY_ACTOR_NAME]}
+                    if actors:
+                        await asyncio.gather(*starmap(upload_guests, pending.items()))
                     else:
-                        await attempt(
-                            make_actor_proxy(Primary, call, REGISTRY_ACTOR_NAME, seconds),
-                            REGISTRY_ACTOR_NAME,
-                            registry_id,
+                        await upload(
+                            make_actor_proxy(Primary, call, REGISTRY_ACTOR_NAME, seconds), "", registry_id
                         )
                 if failures:
                     await asyncio.sleep(limits.RETRY_DELAY_SECONDS)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
 from raylite.actors.host.uploads import MAX_CONCURRENT_PRIMARY_UPLOADS
 from raylite.actors.primary.primary import Primary
 from raylite.protocol import limits
-from raylite.protocol.catalogue import DatabaseEntry
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import primary_actor_name
 from raylite.runtime.ports.rpc import (
@@ -23,28 +22,27 @@ from raylite.runtime.ports.rpc import (
 
 async def for_each_primary(
     call: ActorMethodCaller,
-    entries: Iterable[DatabaseEntry],
-    step: Callable[[Primary, DatabaseEntry], Awaitable[None]],
+    databases: Mapping[str, Mapping[str, str]],
+    step: Callable[[Primary, str, str], Awaitable[None]],
     seconds: float,
 ) -> None:
-    """Run the async function `step` for the primary of each database in `entries`. `step` must not raise.
+    """Call `step` with the primary, the name and the id of each database. `step` must not raise.
 
-    `seconds` is the timeout of each call to a primary. Concurrency is limited per actor process, so that a host actor
-    that hangs delays only the primaries that run in it.
+    `databases` comes from `primaries_by_process`. `seconds` is the timeout of each call to a primary. Concurrency is
+    limited per process, so that a host that hangs delays only the primaries that run in it.
     """
-    by_process: dict[str, list[DatabaseEntry]] = {}
-    for entry in entries:
-        by_process.setdefault(entry.primary_process, []).append(entry)
 
-    async def work(queue: Iterator[DatabaseEntry]) -> None:
-        for entry in queue:
-            located = partial(_call_in_last_known_process, call, entry.primary_process)
-            await step(make_actor_proxy(Primary, located, primary_actor_name(entry.name), seconds), entry)
+    async def work(process: str, queue: Iterator[tuple[str, str]]) -> None:
+        located = partial(_call_in_last_known_process, call, process)
+        for database_id, name in queue:
+            await step(
+                make_actor_proxy(Primary, located, primary_actor_name(name), seconds), name, database_id
+            )
 
     workers: list[Awaitable[None]] = []
-    for group in by_process.values():
-        queue = iter(group)
-        workers += [work(queue) for _ in range(min(len(group), MAX_CONCURRENT_PRIMARY_UPLOADS))]
+    for process, names in databases.items():
+        queue = iter(names.items())
+        workers += [work(process, queue) for _ in range(min(len(names), MAX_CONCURRENT_PRIMARY_UPLOADS))]
     await asyncio.gather(*workers)
 
 

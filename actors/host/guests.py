@@ -207,10 +207,8 @@ class HostedActorSupervisor:
             await self._wait_until_started(guest, limits.ACTOR_CALL_TIMEOUT_SECONDS)
         if (guest := self._assigned_guests.get(name)) is None:
             return ActorNotHostedReply()
-        if guest.state is HostedActorState.ASLEEP and method in SleeperCalls.METHODS:
-            return getattr(SleeperCalls(guest, self.sleep.sleepers[name], self._on_guest_ended), method)(
-                *arguments
-            )
+        if method in SleeperCalls.METHODS and (sleeper := self.find_sleeper(name)):
+            return getattr(sleeper, method)(*arguments)
         guest.call_count += 1
         try:
             is_query = method == "ask"
@@ -229,6 +227,13 @@ class HostedActorSupervisor:
             return answer
         finally:
             guest.call_count -= 1
+
+    def find_sleeper(self, name: str) -> SleeperCalls | None:
+        """Return what answers for the named primary, if it sleeps."""
+        guest = self._assigned_guests.get(name)
+        if guest is None or guest.state is not HostedActorState.ASLEEP:
+            return None
+        return SleeperCalls(guest, self.sleep.sleepers[name], self._on_guest_ended)
 
     async def _call_unopened(self, guest: HostedActor, method: str, *arguments: object) -> object:
         """Answer a call that needs no open database, or return `NotImplemented`.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import islice
 from operator import itemgetter
 from typing import Final
@@ -32,7 +32,7 @@ from raylite.protocol.hosting import (
     ProcessReport,
 )
 from raylite.protocol.status import ActorStatus, QueryInFlight
-from raylite.protocol.system import PrimaryConfig, Settings
+from raylite.protocol.system import PrimaryConfig, Settings, primary_actor_name
 from raylite.runtime.platform import machine, threads
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import ActorEnvironment
@@ -222,6 +222,20 @@ class Host(DatabaseProcess):
         Returns the reason for each failure, by the primary's name.
         """
         return await flush_primaries_to_cold_storage(self._running_primaries())
+
+    async def find_sleepers(self, names: Mapping[str, str], quiesces: bool) -> list[str]:
+        """Return the ids of those of the databases, named by id, that sleep here and so are uploaded.
+
+        With `quiesces`, they never resume.
+        """
+        found = []
+        for database_id, name in names.items():
+            sleeper = self.guest_supervisor.find_sleeper(primary_actor_name(name))
+            if sleeper and sleeper.database_id == database_id:
+                found.append(database_id)
+                if quiesces:
+                    sleeper.quiesce(database_id, 0.0, False)
+        return found
 
     async def describe(self) -> dict[str, object]:
         return {

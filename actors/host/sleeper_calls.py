@@ -23,6 +23,7 @@ class SleeperCalls:
         self._guest = guest
         self._record = record
         self._end = end
+        self.database_id = record.config.database_id
 
     def flush_to_cold_storage(self) -> None:
         """Do nothing, because a primary uploads its log before it sleeps."""

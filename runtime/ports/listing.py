@@ -13,15 +13,8 @@ DATABASES_PER_LISTING_PAGE: Final = 500
 """Number of databases that one call fetches, so that a long list does not stall the registry."""
 
 
-async def list_databases(
-    call: ActorMethodCaller, *, awake: bool = False, seconds: float = limits.ACTOR_CALL_TIMEOUT_SECONDS
-) -> list[DatabaseEntry]:
-    """Return all databases, or only the awake ones. See `fetch_database_page`."""
-    return [*(await fetch_database_page(call, awake=awake, seconds=seconds)).entries]
-
-
 async def list_every_database(call: ActorMethodCaller) -> list[DatabaseEntry]:
-    """Return all databases, sorted by name. Unlike `list_databases`, this includes one that is renamed meanwhile."""
+    """Return all databases, sorted by name. Unlike `fetch_database_page`, this skips none that is renamed."""
     registry = RegistryClient(call)
     entries: list[DatabaseEntry] = []
     while True:

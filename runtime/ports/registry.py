@@ -160,6 +160,12 @@ class ListEntriesById(Operation[list[DatabaseEntry]], frozen=True):
     effect = Effect.READS
 
 
+class ListAwakePrimaries(Operation[dict[str, dict[str, str]]], frozen=True):
+    """Get the names of the awake databases that have a log, by the process of the primary and then by id."""
+
+    effect = Effect.READS
+
+
 class LocateProcesses(Operation[list[str]], frozen=True):
     """Get the name of the process that runs each primary or replica."""
 

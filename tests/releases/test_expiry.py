@@ -11,7 +11,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.registry.catalogue import expiry
 from raylite.client.handles import open_database_handle
-from raylite.runtime.ports.listing import list_databases
+from raylite.runtime.ports.listing import list_every_database
 
 pytestmark = [pytest.mark.slow, pytest.mark.release]
 
@@ -35,7 +35,7 @@ def test_hibernating_databases_of_a_release_are_scrubbed(release, tmp_path, monk
 
     async def case(world):
         call = world.surroundings.call
-        entries = [one for one in await list_databases(call) if one.is_hibernating]
+        entries = [one for one in await list_every_database(call) if one.is_hibernating]
         entries = [one for one in entries if Archive(store, one.database_id).read_state()]
         assert entries
         async with asyncio.timeout(30):

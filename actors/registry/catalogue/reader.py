@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.dispatch import Needs, handles
-from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries, primaries_by_process
 from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
 from raylite.protocol.errors import DatabaseNotFound
 from raylite.runtime.ports.registry import (
     FindDatabaseId,
     GetLimits,
+    ListAwakePrimaries,
     ListEntries,
     ListEntriesById,
     LocateProcesses,
@@ -43,6 +44,11 @@ class CatalogueReader:
     @handles(ListEntriesById, Needs.QUORUM)
     async def list_page_by_id(self, operation: ListEntriesById) -> list[DatabaseEntry]:
         return await self._catalogue.list_page_by_id(operation.after, operation.limit)
+
+    @handles(ListAwakePrimaries, Needs.QUORUM)
+    async def list_awake_primaries(self, _: ListAwakePrimaries) -> dict[str, dict[str, str]]:
+        await self._catalogue.check_lease()
+        return primaries_by_process(one for one in self._awake.entries_by_name.values() if one.members)
 
     @handles(LocateProcesses, Needs.OPEN_CATALOGUE)
     async def locate_processes(self, operation: LocateProcesses) -> list[str]:

@@ -39,7 +39,7 @@ from raylite.protocol.errors import Corrupt, Error, NotAllowed, Unavailable
 from raylite.protocol.operations import CreateDatabase, DeleteDatabase
 from raylite.runtime.platform import machine
 from raylite.runtime.platform.retry import retry
-from raylite.runtime.ports.listing import list_databases
+from raylite.runtime.ports.listing import list_every_database
 from raylite.runtime.ports.registry import HibernateIfIdle, LookUp
 
 TENANTS, BUSY_TENANTS = 300, 8
@@ -284,7 +284,7 @@ class Campaign:
 
     async def check(self, driver, restored):
         began, _, failed = self.completed[-1]
-        entries = await retry(partial(list_databases, driver.peers.call), {Unavailable: 60})
+        entries = await retry(partial(list_every_database, driver.peers.call), {Unavailable: 60})
         listed = [one.name for one in entries]
 
         ids = {one.name: one.database_id for one in entries}

@@ -26,7 +26,7 @@ from raylite.actors.host.uploads import MAX_CONCURRENT_PRIMARY_UPLOADS
 from raylite.client import catalogue
 from raylite.client.monitoring.system import fetch_system_status
 from raylite.client.monitoring.wording import describe_restarts
-from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries
+from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries, primaries_by_process
 from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.hosting import ActorNotHostedReply
@@ -54,6 +54,7 @@ class Cluster:
         self.calls, self.fetched, self.uploaded = [], [], set()
         self.running, self.peak = Counter(), 0
         self.hung, self.down, self.moved = "", "", ""
+        self.sleepers = set()
 
     async def call(self, actor, method, *arguments, seconds=0.0):
         if method == "perform":
@@ -80,6 +81,12 @@ class Cluster:
         entries = [one for one in found if one.name > after][offset : offset + limit]
         self.fetched += entries
         return PageOfDatabaseEntries(tuple(entries), len(found))
+
+    def list_awake_primaries(self, _):
+        return primaries_by_process(one for one in self.entries if not one.is_hibernating)
+
+    def find_sleepers(self, _, names, quiesces):
+        return [one for one in names if one in self.sleepers]
 
     def policy_and_failure(self, _):
         return b"", ""
@@ -192,7 +199,13 @@ def test_final_upload_is_bounded_and_skips_hibernating_databases(cluster):
     assert report.outcome is UploadOutcome.COMPLETE
     assert cluster.uploaded == {"registry", *HOSTS, *(f"primary:t-{one:04}" for one in range(AWAKE))}
     assert cluster.peak == MAX_CONCURRENT_PRIMARY_UPLOADS
-    assert not any(one.is_hibernating for one in cluster.fetched)
+
+
+def test_final_upload_makes_no_call_for_each_sleeper(cluster):
+    cluster.sleepers = {f"id{one}" for one in range(1, AWAKE)}
+    report = asyncio.run(final_upload.upload_awake_databases(cluster.call, "registry id", [], closing=True))
+    assert (report.outcome, cluster.uploaded) == (UploadOutcome.COMPLETE, {"registry", "primary:t-0000"})
+    assert len(cluster.calls) < 20
 
 
 def test_hosts_are_flushed_without_the_registry(cluster, monkeypatch):
@@ -202,6 +215,17 @@ def test_hosts_are_flushed_without_the_registry(cluster, monkeypatch):
         final_upload.upload_awake_databases(cluster.call, "registry id", [], HOSTS, closing=True)
     )
     assert (report.outcome, cluster.uploaded) == (UploadOutcome.FAILED, set(HOSTS))
+
+
+def test_backup_waits_for_as_long_as_uploads_finish(cluster):
+    async def slow_upload(*_):
+        await asyncio.sleep(60)
+        return Members(())
+
+    cluster.call_guest = slow_upload
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        found = runner.run(read_positions(cluster.call, "registry id", ""))
+    assert not any(found[f"id{one}"].problem for one in range(AWAKE))
 
 
 def test_hung_host_delays_only_its_own_guests_in_a_backup(cluster):
