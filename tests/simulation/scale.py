@@ -210,7 +210,7 @@ def show_routing(catalogue: Catalogue) -> None:
 
     awake, versions = AwakeDatabases(), MessageVersionCounter()
     versions.epoch = 1
-    for found in asyncio.run(catalogue.list_databases(awake=True)):
+    for found in asyncio.run(catalogue.list_page("", 1 << 30, awake=True)):
         awake.update_entry(found.name, found)
 
     def publish_one() -> None:

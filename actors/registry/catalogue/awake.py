@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Generator
+from collections.abc import AsyncIterator, Callable, Generator
+from typing import Final
 
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
 from raylite.protocol.hosting import PrimaryOrReplicaConfig, is_host
@@ -15,6 +17,9 @@ from raylite.protocol.system import (
     primary_actor_name,
     primary_or_replica_directory,
 )
+
+ENTRIES_PER_TURN: Final = 1000
+"""The most databases that a task goes through without yielding. The catalogue's lease needs the same event loop."""
 
 
 class AwakeDatabases:
@@ -60,6 +65,14 @@ class AwakeDatabases:
                 self._actor_names_by_host.setdefault(host, {})[actor] = None
         for listener in self.listeners:
             listener(before, entry)
+
+    async def scan(self) -> AsyncIterator[DatabaseEntry]:
+        """Yield the current entry of each name that is awake at the start and at its turn. Other tasks may run."""
+        for number, name in enumerate([*self.entries_by_name], 1):
+            if number % ENTRIES_PER_TURN == 0:
+                await asyncio.sleep(0)
+            if entry := self.entries_by_name.get(name):
+                yield entry
 
     def find_by_id(self, database_id: str) -> DatabaseEntry | None:
         """Return the catalogue entry of the database with this id, or None if it is unknown or hibernating."""

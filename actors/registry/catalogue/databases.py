@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.registry.catalogue.awake import AwakeDatabases
+from raylite.actors.registry.catalogue.awake import ENTRIES_PER_TURN, AwakeDatabases
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.protocol import limits
 from raylite.protocol.catalogue import DatabaseEntry, DatabaseState
@@ -48,8 +48,12 @@ class DatabaseEntryStore:
 
     async def load_awake_databases(self) -> None:
         """Read the awake databases from the catalogue."""
-        for entry in await self.catalogue.list_databases(awake=True):
-            self.awake_databases.update_entry(entry.name, entry)
+        after = ""
+        while page := await self.catalogue.list_page(after, ENTRIES_PER_TURN, awake=True):
+            after = page[-1].name
+            for entry in page:
+                self.awake_databases.update_entry(entry.name, entry)
+            await asyncio.sleep(0)
 
     async def finish_changes(self, seconds: float) -> None:
         """Wait up to `seconds` until no task holds or awaits the lock of any database."""

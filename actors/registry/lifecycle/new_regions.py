@@ -32,7 +32,7 @@ class NewRegions:
         regions = await self._node_monitor.regions(cached=True)
         if not self._served.issuperset(regions):
             await self._databases.catalogue.add_replica_regions(regions)
-            for seen in [*self._databases.awake_databases.entries_by_name.values()]:
+            async for seen in self._databases.awake_databases.scan():
                 if entry_with_added_replica_regions(seen, regions).replica_regions != seen.replica_regions:
                     with contextlib.suppress(DatabaseNotFound):
                         async with self._databases.lock_and_get_current_entry(seen) as entry:

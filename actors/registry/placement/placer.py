@@ -81,6 +81,7 @@ class Placer:
         self._next_optional_pass_at = 0.0
         self._process_starts = asyncio.Semaphore(_MAX_CONCURRENT_PROCESS_STARTS)
         self._job: Job | None = None
+        self._awake.listeners.append(self._on_entry_change)
 
         def lane(failure: str, reason: Reason, limit: int, backoff: Backoff) -> Lane:
             return queue.lane(failure, partial(self._move_in_turn, reason), limit, backoff)
@@ -101,10 +102,7 @@ class Placer:
         }
 
     def start(self, queue: WorkQueue) -> None:
-        """Follow the catalogue from now on."""
-        for entry in self._awake.entries_by_name.values():
-            self._index.update(None, entry)
-        self._awake.listeners.append(self._on_entry_change)
+        """Make passes from now on."""
         self._job = queue.every(self._pause_seconds, self._make_pass, "could not place the databases")
         queue.every(PLACEMENT_INTERVAL_SECONDS, self._start_postponed_replicas, "a replica could not start")
 

@@ -63,7 +63,6 @@ class DatabaseActorReconciler:
         queue: WorkQueue,
         before_kill: Callable[[str], Awaitable[None]],
     ) -> None:
-        self._supervisors = supervision.supervisors
         self._databases = databases
         self._awake = databases.awake_databases
         self._cluster = cluster
@@ -116,24 +115,21 @@ class DatabaseActorReconciler:
         self._spawn_task(find_others())
 
     async def _track_wanted_guests(self, is_running: Callable[[str], bool]) -> None:
-        await self._host_pool.adopt_existing_hosts()  # each host gets a complete list
-        for name, entry in self._awake.entries_by_name.items():
-            self._guests[name] = [
+        unfinished = []
+        async for entry in self._awake.scan():
+            self._guests[entry.name] = [
                 TrackedGuest(
-                    name,
-                    actor,
-                    process,
-                    entry.database_id,
-                    process in self._supervisors or is_running(process),
+                    entry.name, actor, process, entry.database_id, is_host(process) or is_running(process)
                 )
                 for actor, process in entry.processes_by_actor.items()
             ]
-            if (
-                entry.primary_process not in self._supervisors
-                or entry.limits.version
-                or _regions_missing_always_on_replica(entry)
-            ):
-                self.schedule_reconcile(name)
+            if not entry.is_hosted or entry.limits.version or _regions_missing_always_on_replica(entry):
+                unfinished.append(entry.name)
+        await (
+            self._host_pool.adopt_existing_hosts()
+        )  # each host gets a complete list, and its reports start work
+        for name in unfinished:
+            self.schedule_reconcile(name)
 
     def stop_unless_wanted(self, processes: Iterable[str]) -> None:
         """Stop those of the processes that are dedicated to a guest which the catalogue does not have."""

@@ -21,8 +21,10 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.placement import host_supervisor
+from raylite.actors.routing.routing import Routing
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.errors import Error, Unreachable
+from raylite.protocol.hosting import GUESTS_PER_MESSAGE
 from raylite.protocol.operations import CreateDatabase, DeleteDatabase, SetLimits, UndeleteDatabase
 from raylite.protocol.system import (
     REGISTRY_ACTOR_NAME,
@@ -30,7 +32,7 @@ from raylite.protocol.system import (
     database_of_actor,
     primary_actor_name,
 )
-from raylite.runtime.ports.registry import GetOverview, LookUp
+from raylite.runtime.ports.registry import GetOverview, LocateProcesses, LookUp, Wake
 
 slow = pytest.mark.slow
 
@@ -163,6 +165,73 @@ def test_failover_commits_once_for_each_host(monkeypatch):
         assert len(commits) == len(hosts)
 
     run(case, 12)
+
+
+def count_registry_work(system):
+    """Return a counter of the catalogue's commits, and of the calls by which the registry learns or changes places."""
+    counts, run_statements, called = Counter(), Catalogue.run_statements, system._run_call
+    methods = {"apply_guest_assignments", "release_dormant_guests", "confirm_primaries", "call_guest"}
+
+    def counting_commits(self, *statements, **options):
+        counts["commits"] += not statements[0].sql.startswith("SELECT")
+        return run_statements(self, *statements, **options)
+
+    def counting_calls(handle, method, arguments, reply):
+        is_lookup = bool(arguments) and isinstance(arguments[-1], LookUp | Wake | LocateProcesses)
+        counts["calls"] += is_lookup or (method in methods and handle.actor.name.startswith("host:"))
+        return called(handle, method, arguments, reply)
+
+    Catalogue.run_statements, system._run_call = counting_commits, counting_calls
+    return counts
+
+
+@pytest.mark.parametrize(
+    "count", [40, pytest.param(10_000, marks=[pytest.mark.release, pytest.mark.timeout(3600)])]
+)
+@slow
+def test_failover_and_return_cost_the_registry_a_few_commits_and_calls_for_each_batch(monkeypatch, count):
+    monkeypatch.setattr(room, "RUN_SECONDS", 3600)
+    batches = 2 + count // GUESTS_PER_MESSAGE
+
+    async def case(fleet):
+        counts = count_registry_work(fleet.system)
+        await lose_region(fleet.world, "enam", power=True, seconds=20)
+        assert fleet.count_in("weur") == count
+        failover = counts.copy()
+        await until(lambda: fleet.count_in("enam") == count, world.CONVERGENCE_SECONDS + 2 * batches, pause=1)
+        print(
+            f"{count} tenants: the failover took {dict(failover)}, and the return {dict(counts - failover)}"
+        )
+        for one in failover, counts - failover:
+            assert 0 < one["commits"] <= 2 * batches
+            assert 0 < one["calls"] <= 8 * batches
+
+    run(case, count)
+
+
+@slow
+def test_new_registry_and_routing_actor_get_every_tenant_in_pages(monkeypatch):
+    monkeypatch.setattr("raylite.protocol.routes.ROUTES_PER_MESSAGE", 2)
+    for module in "awake", "databases":
+        monkeypatch.setattr(f"raylite.actors.registry.catalogue.{module}.ENTRIES_PER_TURN", 2)
+    pages, publish = [], Routing.publish
+
+    def recording(self, table):
+        pages.append(len(table.routes))
+        return publish(self, table)
+
+    async def case(fleet):
+        system = fleet.system
+        monkeypatch.setattr(Routing, "publish", recording)
+        for name in REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME:
+            system.kill(name)
+        await asyncio.sleep(SETTLE_SECONDS)
+        assert (system.service(ROUTING_ACTOR_NAME)._routes.keys(), max(pages)) == (fleet.handles.keys(), 2)
+        await lose_region(fleet.world, "enam", power=True, seconds=15)
+        for name in fleet.handles:
+            assert await fleet.rows(name) == [0]
+
+    run(case, 7)
 
 
 @slow
