@@ -1,4 +1,4 @@
-"""Puts a host's least recently used primaries to sleep, and resumes them (docs/internals/hosts.md)."""
+"""Puts a host's idle and least recently used primaries to sleep, and resumes them (docs/internals/hosts.md)."""
 
 from __future__ import annotations
 
@@ -20,6 +20,8 @@ from raylite.protocol.errors import Overloaded
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.tasks import SpawnTaskCallback
 
+SLEEP_AFTER_SECONDS: Final = 60.0
+"""Idle time after which a primary sleeps although its host has room. A running one takes 30 times the memory."""
 ROOM_WAIT_SECONDS: Final = 3.0
 """Time that a request waits for other guests to sleep."""
 STUCK_AFTER_SECONDS: Final = 2.0
@@ -224,6 +226,17 @@ class SleepScheduler:
             room = (self.max_running + self.max_running_at_peak) // 2 - len(self.running)
             for name in self.sleepers.due()[: max(0, min(room, _MAX_DUE_RESUMES_PER_CHECK))]:
                 self._resume(name)
+
+    async def put_idle_to_sleep(self, upload_seconds: float) -> None:
+        """Put idle primaries to sleep, until cancelled. That waits for `upload_seconds`, and so adds no upload."""
+        seconds = max(SLEEP_AFTER_SECONDS, upload_seconds)
+        while True:
+            await asyncio.sleep(seconds / 4)
+            for guest in [*self.running]:
+                service = guest.primary_or_replica if guest in self.running else None
+                if service and service.idle_timer.idle_seconds >= seconds:
+                    self.put_to_sleep(guest)
+                    await asyncio.sleep(0)
 
     async def _put_excess_to_sleep(self) -> None:
         for number in range(1, len(self.running) + 1):

@@ -315,6 +315,19 @@ def test_sleeper_is_forked_restored_and_renamed():
 
 
 @pytest.mark.slow
+def test_idle_primary_sleeps_although_its_host_has_room():
+    async def use(system, driver, database):
+        for number in (2, 3, 4):
+            await insert(database, number)
+            await asyncio.sleep(0.9 * sleeping.SLEEP_AFTER_SECONDS)
+            assert not is_asleep(system)
+        await until(lambda: is_asleep(system), sleeping.SLEEP_AFTER_SECONDS / 2, pause=0.25)
+        assert await rows(database) == [1, 2, 3, 4]
+
+    with_sleeping_shop(use)
+
+
+@pytest.mark.slow
 def test_backup_and_final_upload_open_nothing():
     async def use(system, driver, database):
         record, registry_id = await asleep(system), system.service("registry")._catalogue_id
