@@ -734,7 +734,7 @@ ROUTE_LONG_POLL_SECONDS = 20.0
 """Longest wait of a client's long poll for route changes."""
 
 # Hibernation
-HIBERNATE_SECONDS = 600.0
+HIBERNATE_SECONDS = 3600.0
 """Default idle time after which a database hibernates. `raylite up --hibernate` changes it."""
 HIBERNATED_LOG_AUDIT_PAUSE_SECONDS = 60.0
 """Pause between two passes of the registry's audit, which checks that followers hold the hibernating databases."""

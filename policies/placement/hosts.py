@@ -20,7 +20,7 @@ GUESTS_PER_OPEN_GUEST: Final = 4
 """How many guests a host runs for each that can have its file open. The others are primaries with closed files."""
 MAX_RUNNING_GUESTS_PER_HOST: Final = 1000
 """The most running guests of a host with a smaller capacity. A primary with a closed file still takes memory."""
-MAX_GUESTS_PER_HOST: Final = 5000
+MAX_GUESTS_PER_HOST: Final = 30_000
 """The most guests of a host, including those that sleep. Each lengthens a failover."""
 _HOST_HEADROOM_DIVISOR: Final = 8
 """A shared host keeps its capacity divided by this number free, so a waking database rarely waits for an eviction."""

@@ -94,7 +94,7 @@ async def everything(system: System, hosted_share: float = HOSTED) -> Report:  #
             steps.append("closed files")
             resources.HEAP_TO_IDLE_CONNECTIONS_RATIO, connection_budget.MIN_IDLE_SECONDS = 1 << 40, 0.1
         hosts.GUESTS_PER_OPEN_GUEST = hosting.choice((1, 2))  # so that a few tenants fill a host
-        hosts.MAX_GUESTS_PER_HOST = hosting.choice((6, 5000))
+        hosts.MAX_GUESTS_PER_HOST = hosting.choice((6, hosts.MAX_GUESTS_PER_HOST))
         steps += sleep_often(system)
         config = msgspec.structs.replace(system.settings.config, placement="shared", **small)
         system.settings = msgspec.structs.replace(system.settings, config=config)
