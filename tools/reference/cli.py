@@ -6,13 +6,13 @@ Each `--help` is complete in itself. The page states only once what several comm
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import click
 
 from raylite.cli.commands.common import TIME_FORMAT_HELP
 from raylite.cli.main import main
-from tools.reference.markdown import code, page
+from tools.reference.markdown import code, page, table
 
 WIDTH = 100
 COMMON_TERMS = ("NAME", "PATTERN", "--pattern", "--region REGION", "--url URL", "--data DIR", "--json")
@@ -45,7 +45,11 @@ class _Help(click.HelpFormatter):
         self._command = context.command_path
         self._common = common
         self._first_users = first_users
-        context.command.format_help(context, self)
+        command = context.command
+        if isinstance(command, click.Group):  # its commands have their own summaries and examples
+            command.format_help_text(context, self)
+        else:
+            command.format_help(context, self)
 
     def write_dl(self, rows: Iterable[Row], col_max: int = 30, col_spacing: int = 2) -> None:
         """Write the rows that are particular to this command."""
@@ -79,7 +83,8 @@ def render() -> str:
     definitions = root.make_formatter()
     definitions.write_dl(common)
     blocks = [
-        code(root.get_help(), "text"),
+        code(_overview(root), "text"),
+        _index(main.command_names_by_heading),
         "## Common arguments and options",
         "Every command takes `--help`. The line below each command says which of these it also takes.",
         code(definitions.getvalue(), "text"),
@@ -92,10 +97,31 @@ def render() -> str:
         taken = ", ".join(f"`{row[0].split()[0]}`" for row in common if row in text.rows)
         blocks += [
             f"{'#' * len(context.command_path.split())} {context.command_path}",
-            code(text.getvalue(), "text"),
+            code(text.getvalue().lstrip("\n"), "text"),
             f"Also takes [{taken}](#common-arguments-and-options)." if taken else "",
         ]
     return page("Command line", "`raylite --help`", *blocks)
+
+
+def _overview(root: click.Context) -> str:
+    """Return the main help, without its lists of commands and examples."""
+    formatter = root.make_formatter()
+    main.format_usage(root, formatter)
+    main.format_help_text(root, formatter)
+    click.Command.format_options(main, root, formatter)
+    glossaries = main.help_glossaries() if callable(main.help_glossaries) else main.help_glossaries
+    for heading, terms in glossaries.items():
+        with formatter.section(heading):
+            formatter.write_dl(list(terms.items()))
+    return formatter.getvalue()
+
+
+def _index(names_by_heading: Mapping[str, Sequence[str]]) -> str:
+    rows = [
+        (heading, ", ".join(f"[`{name}`](#raylite-{name})" for name in names))
+        for heading, names in names_by_heading.items()
+    ]
+    return table(("Task", "Commands"), rows)
 
 
 def _commands(parent: click.Context) -> Iterator[click.Context]:
