@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import Mock
 
 from raylite.gateway.http.application import application
-from tools.reference.markdown import page, table
+from tools.reference.markdown import one_line, page, table
 
 INTRODUCTION = """\
 A running gateway serves the full OpenAPI document, with request and response schemas, at `/openapi.json`.
@@ -39,16 +40,33 @@ OTHER_ROUTES = (
 )
 """The routes that the OpenAPI document does not describe."""
 
+PREFIX = "/client/v4/accounts/{account}/d1"
+_SCOPE = re.compile(r"Requires the (`\w+`) scope([^.]*)\.")
+
 
 def render() -> str:
     """Return docs/reference/http.md."""
     with TemporaryDirectory() as folder:
         document = application(Mock(), Mock(), Mock(), Path(folder, "spool")).openapi()
     rows = [
-        (f"`{method.upper()} {path}`", f"**{operation['summary']}** {operation.get('description', '')}")
+        _row(method, path, f"**{operation['summary']}** {operation.get('description', '')}")
         for path, operations in document["paths"].items()
         for method, operation in operations.items()
     ]
-    header = ("Route", "Purpose")
-    blocks = ["## REST API", table(header, rows), "## Other routes", table(header, OTHER_ROUTES)]
+    blocks = [
+        "## REST API",
+        f"`...` stands for `{PREFIX}`.",
+        table(("Route", "Scope", "Purpose"), rows),
+        "## Other routes",
+        table(("Route", "Purpose"), OTHER_ROUTES),
+    ]
     return page("HTTP routes", "the OpenAPI document and tools/reference/http.py", INTRODUCTION, *blocks)
+
+
+def _row(method: str, path: str, purpose: str) -> tuple[str, str, str]:
+    """Return a route's cells. Its scope moves to a column, unless a later sentence continues that thought."""
+    route, purpose = f"`{method.upper()} {path.replace(PREFIX, '...')}`", one_line(purpose)
+    found = _SCOPE.search(purpose)
+    if not found or "that scope" in purpose:
+        return route, "As described", purpose
+    return route, found[1] + found[2], purpose.replace(found[0], "")
