@@ -54,15 +54,44 @@ COMMON_ARGUMENTS = {
     "progress": "A function that is called periodically with a `Step`, from any thread. It must not block.",
 }
 """Only the index has these descriptions. A call that describes such an argument in other words keeps its own."""
+SHOWN_IN_GUIDES = {
+    "d1.md#python": "Database.prepare Statement.bind Statement.all Statement.run",
+    "functions.md": "Database.call",
+    "import-export.md#load-a-table": "Database.load Database.export",
+    "live-queries.md#change-feed": "Database.changes",
+    "live-queries.md#live-queries": "Statement.watch",
+    "live-queries.md#start-from-a-snapshot": "Database.snapshot",
+    "python-tools.md#db-api": "raylite.dbapi.connect Cursor.execute",
+    "queries.md#async-code": "raylite.connect_async",
+    "queries.md#large-results": "Statement.stream",
+    "queries.md#run-a-statement": "raylite.connect Database.execute Database.executemany Database.exec",
+    "queries.md#transactions": "Database.transaction",
+    "ray.md#actors-in-several-regions": "raylite.region_options Session.see Result.bookmark",
+    "ray.md#ray-data": "raylite.query_all raylite.read_sql raylite.write_dataset",
+    "ray.md#task-queue": "raylite.serve.TaskQueue",
+    "read-replication.md#transactions-at-a-replica": "Session.transaction",
+    "read-replication.md#write-in-one-region-read-in-another": "Database.with_session Database.wait_for_replicas",
+    "tenants.md#create-a-tenant-from-a-template": "Database.fork",
+    "tenants.md#deploy-a-migration": "raylite.migrations.apply_all",
+    "tenants.md#erase-a-tenant": "raylite.delete_database",
+    "time-travel.md#undo-a-mistake": "Database.commits Database.diff Database.undo",
+    "tokens.md": "raylite.create_token raylite.list_tokens raylite.revoke_token",
+    "usage.md": "Database.set_limits",
+    "vector-search.md": "Database.vector_search Database.create_vector_index",
+}
+"""The calls that a guide's example shows. Their entries link to it, in place of the docstring's example."""
+GUIDE_OF = {heading: target for target, headings in SHOWN_IN_GUIDES.items() for heading in headings.split()}
 INTRODUCTION = """\
 [Errors](errors.md) have their own page. Each async class, such as `AsyncDatabase`, is described with its blocking twin.
-"By URL" gives the [scope](../guides/tokens.md) that a call's token needs.
+"By URL" gives the [scope](../guides/tokens.md) that a call's token needs. An entry omits the
+[common arguments](#common-arguments) that have their usual meaning.
 
 The examples assume `import raylite` and a `Database` named `db`. Its table `orders(id, customer, qty)` has the rows
 `(1, 'ada', 3)` and `(2, 'grace', 5)`."""
 _NAME_OUTSIDE_CODE_AND_LINKS = re.compile(
     r"```.*?```|\[[^\]`]*`[^\]]*\]\(.*?\)|`([\w.]+)`|`[^`]*`", re.DOTALL
 )
+_EXAMPLE = re.compile(r"\*\*Example\*\*\n\n```python\n.*?\n```", re.DOTALL)
 _PAGE_NAME = re.compile(r"\bdocs/([\w/-]+\.md)")
 
 
@@ -79,17 +108,19 @@ def render() -> dict[str, str]:
     """Return the index, docs/reference/python.md, and the pages that it lists, by name."""
     sections = list(_sections())
     pages = {}
-    index = [INTRODUCTION]
+    rows: list[tuple[str, str]] = []
     for path, (title, _) in PAGES.items():
         own = [one for one in sections if one.page == path]
         linked = (
             _with_links(f"## {one.heading}\n\n{_without_common_arguments(one.text)}", _targets(sections, one))
             for one in own
         )
-        pages[path] = page(title, "the docstrings", "Part of the [Python API](python.md).", *linked)
-        index += [f"## {title}", table(("Module", "Names"), _index_rows(own))]
+        about = "Part of the [Python API](python.md), whose index describes `timeout`, `token` and `progress`."
+        pages[path] = page(title, "the docstrings", about, *linked)
+        rows += _index_rows(own)
     common = _with_links(bullets(COMMON_ARGUMENTS.items()), _targets(sections, sections[0]))
-    return pages | {"python": page("Python API", "the docstrings", *index, "## Common arguments", common)}
+    index = [INTRODUCTION, table(("Module", "Names"), rows), "## Common arguments", common]
+    return pages | {"python": page("Python API", "the docstrings", *index)}
 
 
 def _index_rows(sections: list[Section]) -> Iterator[tuple[str, str]]:
@@ -106,9 +137,14 @@ def _index_rows(sections: list[Section]) -> Iterator[tuple[str, str]]:
 
 def _without_common_arguments(text: str) -> str:
     for name, description in COMMON_ARGUMENTS.items():
-        reference = f"- `{name}`: See [Common arguments](python.md#common-arguments)."
-        text = re.sub(f"^{re.escape(bullets([(name, description)]))}$", reference, text, flags=re.MULTILINE)
-    return text
+        text = re.sub(f"\n{re.escape(bullets([(name, description)]))}$", "", text, flags=re.MULTILINE)
+    return re.sub(r"\n\n\*\*Arguments\*\*\n(?!\n- )", "", text)
+
+
+def _markdown(heading: str, docstring: Docstring) -> str:
+    if heading not in GUIDE_OF:
+        return docstring.markdown()
+    return _EXAMPLE.sub(f"[Example](../guides/{GUIDE_OF[heading]})", docstring.markdown())
 
 
 def _sections() -> Iterator[Section]:
@@ -124,7 +160,7 @@ def _sections() -> Iterator[Section]:
                 is_twin = name.startswith("Async") and name.removeprefix("Async") in module.__all__
                 if not issubclass(value, raylite.Error) and not is_twin:
                     twin = getattr(module, f"Async{name}", None)
-                    members.append(_section(module_name, heading, value, _class(name, value, twin)))
+                    members.append(_section(module_name, heading, value, _class(heading, value, twin)))
             elif not inspect.ismodule(value):
                 docstring = source[heading].docstring
                 constants.append((name, Docstring(name, docstring and docstring.value).text))
@@ -147,7 +183,7 @@ def _page_of(module: str, heading: str, value: object) -> str:
 
 
 def _link(name: str, path: str, heading: str) -> str:
-    return f"[`{name}`]({path and path + '.md'}#{heading.replace('.', '').lower()})"
+    return f"[`{name}`]({path}.md#{heading.replace('.', '').lower()})"
 
 
 def _targets(sections: list[Section], current: Section) -> dict[str, tuple[str, str]]:
@@ -180,7 +216,8 @@ def _is_ours(value: object) -> bool:
     return value.__module__.startswith("raylite")
 
 
-def _class(name: str, kind: type, async_twin: type | None = None) -> Iterator[str]:
+def _class(heading: str, kind: type, async_twin: type | None = None) -> Iterator[str]:
+    name = heading.rpartition(".")[2]
     docstring = Docstring(name, kind.__doc__)
     fields = getattr(kind, "__struct_fields__", ()) or getattr(kind, "_fields", ())
     if kind is raylite.Config:  # its fields have their own page
@@ -189,11 +226,8 @@ def _class(name: str, kind: type, async_twin: type | None = None) -> Iterator[st
     fields = tuple(one for one in fields if one not in inherited)
     if missing := [one for one in fields if one not in docstring.described and not one.startswith("_")]:
         raise Undocumented(f"{name} does not describe {', '.join(missing)}")
-    yield docstring.markdown()
+    yield _markdown(heading, docstring)
     members = _members(kind)
-    keys = sorted(key for key, *_ in members.values())
-    if len(keys) > 1:
-        yield "**Members:** " + ", ".join(_link(key, "", f"{name}.{key}") for key in keys)
     if async_twin:
         yield from _async_summary(async_twin, docstring)
     yield from _entries(name, members)
@@ -240,7 +274,7 @@ def _entries(name: str, members: dict[Any, list[str]]) -> Iterator[str]:
         if owner != name:
             yield f"See `{owner}.{key}`."
         elif isinstance(value, property):
-            yield Docstring(heading, value.__doc__).markdown()
+            yield _markdown(heading, Docstring(heading, value.__doc__))
         else:
             yield from _function(heading, value)
         if aliases:
@@ -261,7 +295,7 @@ def _function(heading: str, function: Callable[..., Any]) -> Iterator[str]:
         yield "Types: " + ", ".join(f"`{one}`" for one in types)
     if scope := scope_by_url(heading):
         yield f"By URL: {scope}"
-    yield docstring.markdown()
+    yield _markdown(heading, docstring)
 
 
 def _public_types(function: Callable[..., Any]) -> list[str]:
