@@ -5,6 +5,7 @@ Each `--help` is complete in itself. The page states only once what several comm
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
@@ -21,6 +22,8 @@ MIN_SHARED_LIST_ROWS = 4
 """A list of this length, such as the output modes, is printed only for the first command that has it."""
 MIN_SHARED_ROW_WORDS = 20
 """The same for one option with a description of this length."""
+MAX_EXAMPLES = 2
+"""The guides and `--help` have the others."""
 
 Row = tuple[str, str]
 
@@ -43,6 +46,7 @@ class _Help(click.HelpFormatter):
         super().__init__(width=WIDTH)
         self.rows: list[Row] = []
         self._command = context.command_path
+        self._arguments = "COMMAND"
         self._common = common
         self._first_users = first_users
         command = context.command
@@ -50,6 +54,16 @@ class _Help(click.HelpFormatter):
             command.format_help_text(context, self)
         else:
             command.format_help(context, self)
+
+    def write_usage(self, prog: str, args: str = "", prefix: str | None = None) -> None:
+        """Keep the arguments for `synopsis`, which needs the options first."""
+        self._arguments = args
+
+    def synopsis(self) -> str:
+        """Return the usage line, with the common options that the command takes."""
+        taken = [f"[{term.split()[0]}]" for term, text in self._common if (term, text) in self.rows]
+        options = [one for one in taken if one.startswith("[--")]
+        return " ".join([self._command, self._arguments, *options])
 
     def write_dl(self, rows: Iterable[Row], col_max: int = 30, col_spacing: int = 2) -> None:
         """Write the rows that are particular to this command."""
@@ -86,7 +100,8 @@ def render() -> str:
         code(_overview(root), "text"),
         _index(main.command_names_by_heading),
         "## Common arguments and options",
-        "Every command takes `--help`. The line below each command says which of these it also takes.",
+        "Every command takes `--help`, which can have more examples. A command's first line names those of the\n"
+        "following that it takes. They have this meaning, unless the command describes them.",
         code(definitions.getvalue(), "text"),
         "### Times",
         TIME_FORMAT_HELP,
@@ -94,13 +109,18 @@ def render() -> str:
     first_users: dict[tuple[Row, ...], str] = {}
     for context in commands:
         text = _Help(context, common, first_users)
-        taken = ", ".join(f"`{row[0].split()[0]}`" for row in common if row in text.rows)
         blocks += [
             f"{'#' * len(context.command_path.split())} {context.command_path}",
-            code(text.getvalue().lstrip("\n"), "text"),
-            f"Also takes [{taken}](#common-arguments-and-options)." if taken else "",
+            code(f"{text.synopsis()}\n\n{_with_first_examples(text.getvalue())}", "text"),
         ]
     return page("Command line", "`raylite --help`", *blocks)
+
+
+def _with_first_examples(text: str) -> str:
+    """Return a command's help with at most `MAX_EXAMPLES` examples, each with its comment and continuation lines."""
+    description, heading, examples = text.lstrip("\n").partition("Examples:\n")
+    found = re.findall(r"(?: *#.*\n)*(?:.*\\\n)*.+\n", examples)
+    return description + heading + "".join(found[:MAX_EXAMPLES])
 
 
 def _overview(root: click.Context) -> str:
