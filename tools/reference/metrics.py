@@ -10,7 +10,7 @@ Ray's Prometheus endpoints export these metrics with the prefix `ray_`, as in `r
 Every metric has the labels `actor`, `region` and `role`. The metrics of primaries and replicas also have the label
 `database`. In-process reads count as the replica's queries. Imports are not counted.
 
-A database that runs in a host has no metrics of its own. The host reports its guests together, with the label
+A database that runs in a host has no metrics of its own. A host reports its databases together, with the label
 `database="_hosted"`: the sum of their counters and sizes, and their worst lag, quorum and verification age.
 
 [Monitoring](../operations/monitoring.md) covers scraping and alerts.
