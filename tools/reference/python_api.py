@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import inspect
 import re
@@ -54,6 +55,7 @@ COMMON_ARGUMENTS = {
     "progress": "A function that is called periodically with a `Step`, from any thread. It must not block.",
 }
 """Only the index has these descriptions. A call that describes such an argument in other words keeps its own."""
+COMMON_TYPES = {"timeout": "float", "token": "str", "progress": "ProgressCallback"}
 SHOWN_IN_GUIDES = {
     "d1.md#python": "Database.prepare Statement.bind Statement.all Statement.run",
     "functions.md": "Database.call",
@@ -84,7 +86,8 @@ GUIDE_OF = {heading: target for target, headings in SHOWN_IN_GUIDES.items() for 
 INTRODUCTION = """\
 [Errors](errors.md) have their own page. Each async class, such as `AsyncDatabase`, is described with its blocking twin.
 "By URL" gives the [scope](../guides/tokens.md) that a call's token needs. An entry omits the
-[common arguments](#common-arguments) that have their usual meaning.
+[common arguments](#common-arguments) that have their usual meaning. Any other parameter without a type has the type
+of its default.
 
 The examples assume `import raylite` and a `Database` named `db`. Its table `orders(id, customer, qty)` has the rows
 `(1, 'ada', 3)` and `(2, 'grace', 5)`."""
@@ -115,10 +118,11 @@ def render() -> dict[str, str]:
             _with_links(f"## {one.heading}\n\n{_without_common_arguments(one.text)}", _targets(sections, one))
             for one in own
         )
-        about = "Part of the [Python API](python.md), whose index describes `timeout`, `token` and `progress`."
+        about = "Part of the [Python API](python.md), which has the common arguments."
         pages[path] = page(title, "the docstrings", about, *linked)
         rows += _index_rows(own)
-    common = _with_links(bullets(COMMON_ARGUMENTS.items()), _targets(sections, sections[0]))
+    typed = ((f"{name}: {COMMON_TYPES[name]} | None", text) for name, text in COMMON_ARGUMENTS.items())
+    common = _with_links(bullets(typed), _targets(sections, sections[0]))
     index = [INTRODUCTION, table(("Module", "Names"), rows), "## Common arguments", common]
     return pages | {"python": page("Python API", "the docstrings", *index)}
 
@@ -290,12 +294,26 @@ def _function(heading: str, function: Callable[..., Any]) -> Iterator[str]:
         raise Undocumented(f"{function.__qualname__} does not describe {', '.join(missing)}")
     name = heading.rpartition(".")[2]
     keyword = "async def" if inspect.iscoroutinefunction(function) else "def"
-    yield code(_signature(f"{keyword} {name}", parameters, signature.return_annotation), "python")
+    if _has_blocking_twins_parameters(function):
+        yield code(f"{keyword} {name}(...) -> {signature.return_annotation}", "python")
+    else:
+        yield code(_signature(f"{keyword} {name}", parameters, signature.return_annotation), "python")
     if types := _public_types(function):  # a code block cannot have links
         yield "Types: " + ", ".join(f"`{one}`" for one in types)
     if scope := scope_by_url(heading):
         yield f"By URL: {scope}"
     yield _markdown(heading, docstring)
+
+
+def _has_blocking_twins_parameters(function: Callable[..., Any]) -> bool:
+    """Return whether this is a function such as `connect_async`, with the parameters of `connect`."""
+    if not function.__name__.endswith("_async"):
+        return False
+    *classes, name = function.__qualname__.removesuffix("_async").split(".")
+    owner = functools.reduce(getattr, classes, inspect.getmodule(function))
+    twin = getattr(owner, name, None) or getattr(owner, f"{name}_sync")
+    parameters = inspect.signature(function).parameters
+    return len(parameters) > 2 and parameters == inspect.signature(twin).parameters
 
 
 def _public_types(function: Callable[..., Any]) -> list[str]:
@@ -317,6 +335,9 @@ def _signature(head: str, parameters: list[inspect.Parameter], returns: str) -> 
     for one in parameters:
         if one.kind is one.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
             parts.append("*")
+        if _needs_no_type(one):
+            parts.append(f"{one.name}={one.default!r}")
+            continue
         stars = {one.VAR_POSITIONAL: "*", one.VAR_KEYWORD: "**"}.get(one.kind, "")
         default = "" if one.default is one.empty else f" = {_default(one.default)}"
         parts.append(f"{stars}{one.name}: {one.annotation}{default}")
@@ -324,6 +345,13 @@ def _signature(head: str, parameters: list[inspect.Parameter], returns: str) -> 
     if len(line) <= LINE_LENGTH:
         return line
     return "\n".join([f"{head}(", *(f"    {part}," for part in parts), f") -> {returns}"])
+
+
+def _needs_no_type(parameter: inspect.Parameter) -> bool:
+    """Return whether the default shows the parameter's type, or the index states it."""
+    if parameter.default is None:
+        return parameter.annotation == f"{COMMON_TYPES.get(parameter.name)} | None"
+    return parameter.annotation == type(parameter.default).__name__
 
 
 def _default(value: object) -> str:
