@@ -18,6 +18,7 @@ from raylite.cli.main import main
 ROOT = Path(__file__).parents[2]
 MANUAL = sorted(ROOT.glob("docs/**/*.md"))
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", ROOT / "SECURITY.md", *MANUAL]
+PAGES += [ROOT / "tests/GUARANTEES.md"]
 CODE_FOLDERS = (*FOLDERS, "src", "benchmarks", "tools", "examples", "tests", ".ci")
 
 PAGE_NAME = re.compile(r"(?<![\w/])docs/[\w/.-]*\w")

@@ -69,7 +69,7 @@ def test_every_mark_has_its_effect(testpaths):
 
 
 def test_every_guarantee_has_a_quick_test(testpaths):
-    table = (ROOT / "docs/internals/testing.md").read_text().partition("## Guarantees and their tests")[2]
+    table = (ROOT / "tests/GUARANTEES.md").read_text()
     rows = re.findall(r"^\|.*", table, re.MULTILINE)[2:]
     assert rows
     for row in rows:
