@@ -32,6 +32,8 @@ def test_reference_has_every_public_member():
     """CI checks that the pages are what `just reference` generates."""
     text = "".join(page.read_text() for page in DOCS.glob("reference/python-*.md"))
     documented = set(re.findall(r"^### (\S+)$", text, re.MULTILINE))
+    for name, shared in re.findall(r"^\*\*`(\w+)` also has:\*\* (.*)", text, re.MULTILINE):
+        documented |= {f"{name}.{key}" for key in re.findall(r"\[`\w+\.(\w+)`\]", shared)}
     documented |= {f"Async{name}" for name in documented}  # an async class shares its blocking twin's entries
     assert not {*members()} - documented
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
+import posixpath
 import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
@@ -77,8 +78,9 @@ SHOWN_IN_GUIDES = {
     "tenants.md#deploy-a-migration": "raylite.migrations.apply_all",
     "tenants.md#erase-a-tenant": "raylite.delete_database",
     "time-travel.md#undo-a-mistake": "Database.commits Database.diff Database.undo",
+    "../tutorial.md#undo-a-mistake": "Database.at Database.restore",
     "tokens.md": "raylite.create_token raylite.list_tokens raylite.revoke_token",
-    "usage.md": "Database.set_limits",
+    "usage.md": "Database.set_limits raylite.usage",
     "vector-search.md": "Database.vector_search Database.create_vector_index",
 }
 """The calls that a guide's example shows. Their entries link to it, in place of the docstring's example."""
@@ -148,7 +150,7 @@ def _without_common_arguments(text: str) -> str:
 def _markdown(heading: str, docstring: Docstring) -> str:
     if heading not in GUIDE_OF:
         return docstring.markdown()
-    return _EXAMPLE.sub(f"[Example](../guides/{GUIDE_OF[heading]})", docstring.markdown())
+    return _EXAMPLE.sub(f"[Example]({posixpath.normpath(f'../guides/{GUIDE_OF[heading]}')})", docstring.markdown())
 
 
 def _sections() -> Iterator[Section]:
@@ -271,13 +273,15 @@ def _members(kind: type) -> dict[Any, list[str]]:
 
 
 def _entries(name: str, members: dict[Any, list[str]]) -> Iterator[str]:
+    owners = {value: one.__name__ for one in SHARE_MEMBERS for value in _members(one) if one.__name__ != name}
+    if shared := [f"`{owners[value]}.{keys[0]}`" for value, keys in members.items() if value in owners]:
+        yield f"**`{name}` also has:** {', '.join(shared)}."
     for value, (key, *aliases) in members.items():
+        if value in owners:
+            continue
         heading = f"{name}.{key}"
         yield f"### {heading}"
-        owner = next((one.__name__ for one in SHARE_MEMBERS if value in _members(one)), name)
-        if owner != name:
-            yield f"See `{owner}.{key}`."
-        elif isinstance(value, property):
+        if isinstance(value, property):
             yield _markdown(heading, Docstring(heading, value.__doc__))
         else:
             yield from _function(heading, value)
