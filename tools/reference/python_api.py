@@ -150,7 +150,9 @@ def _without_common_arguments(text: str) -> str:
 def _markdown(heading: str, docstring: Docstring) -> str:
     if heading not in GUIDE_OF:
         return docstring.markdown()
-    return _EXAMPLE.sub(f"[Example]({posixpath.normpath(f'../guides/{GUIDE_OF[heading]}')})", docstring.markdown())
+    return _EXAMPLE.sub(
+        f"[Example]({posixpath.normpath(f'../guides/{GUIDE_OF[heading]}')})", docstring.markdown()
+    )
 
 
 def _sections() -> Iterator[Section]:
