@@ -232,6 +232,13 @@ class Catalogue:
             found += (str(row[0]) for row in rows)
         return found
 
+    async def list_databases(self) -> list[DatabaseEntry]:
+        """Return all databases, sorted by name."""
+        found: list[DatabaseEntry] = []
+        while part := await self.list_page(found[-1].name if found else "", limits.CATALOGUE_ROWS_PER_QUERY):
+            found += part
+        return found
+
     async def list_page_by_id(self, after: str, limit: int) -> list[DatabaseEntry]:
         """Return the databases whose ids follow `after`. Unlike pages by name, these skip no renamed database."""
         rows = await self.run_statement(

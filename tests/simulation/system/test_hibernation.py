@@ -68,7 +68,7 @@ def test_repair_wakes_few_databases_at_a_time() -> None:
             system.lose_disk(system.actors[lost].node.name)
             most, registry = 0, system.actors[REGISTRY_ACTOR_NAME].service
             while any(
-                one.members == before[one.database_id] for one in await registry._catalogue.list_page("", 100)
+                one.members == before[one.database_id] for one in await registry._catalogue.list_databases()
             ):
                 most = max(most, awake())
                 await asyncio.sleep(0.5)

@@ -29,7 +29,7 @@ def database(tmp_path: Path) -> Iterator[CatalogueDatabase]:
 def test_a_catalogue_that_is_there_opens_without_writing(database: CatalogueDatabase) -> None:
     database.refusal = StorageFull("followers", "no room")
     asyncio.run(database.catalogue.migrate())
-    assert asyncio.run(database.catalogue.list_page("", 100)) == []
+    assert asyncio.run(database.catalogue.list_databases()) == []
     with pytest.raises(StorageFull):
         asyncio.run(database.catalogue.insert(SHOP))
 
@@ -42,7 +42,7 @@ def test_a_name_is_taken_once_until_it_is_deleted(database: CatalogueDatabase) -
             await catalogue.insert(DatabaseEntry("id2", "shop", None, "enam", (), "auto", 8))
         await catalogue.update_database(SHOP, MEMBERS)
         entry = await catalogue.get_by_name("shop")
-        assert (entry.members, await catalogue.list_page("", 100)) == (MEMBERS, [entry])
+        assert (entry.members, await catalogue.list_databases()) == (MEMBERS, [entry])
         await catalogue.delete(entry, 99)
         with pytest.raises(DatabaseNotFound):
             await catalogue.get_by_name("shop")
@@ -92,7 +92,7 @@ def test_many_databases_are_read_in_parts(
             await catalogue.update_database(
                 (await catalogue.get_by_name(name)).with_state(DatabaseState.ACTIVE)
             )
-        assert [one.name for one in await catalogue.list_page("", 100)] == names
+        assert [one.name for one in await catalogue.list_databases()] == names
         assert [one.name for one in await catalogue.list_page("", 100, awake=True)] == names[:4]
         assert await catalogue.database_ids() == [f"id-{name}" for name in names]
         assert await catalogue.filter_existing_database_ids(["id-d1", "id-d8", "another"]) == {

@@ -446,7 +446,7 @@ def test_a_fork_that_was_never_made_is_noted_and_cannot_be_made_any_more(tmp_pat
         assert (await world.notes(), world.removal.may_have_databases_to_drop) == ([CHILD], True)
         with pytest.raises(NotAllowed, match=r"creating the fork .* after its deadline"):
             await world.catalogue.insert(DatabaseEntry(CHILD, "late", None, "enam", (), "auto", 1, begun))
-        assert [one.name for one in await world.catalogue.list_page("", 100)] == [DATABASE, "made"]
+        assert [one.name for one in await world.catalogue.list_databases()] == [DATABASE, "made"]
         assert of(world.store, CHILD)
         world.store.time += COLD_RETENTION_SECONDS
         await world.removal.drop_deleted_database_logs([], world.now_us())

@@ -73,7 +73,7 @@ def test_marker_tables_become_states(tmp_path):
         await catalogue.run_statement("INSERT INTO deleted VALUES ('told', NULL, 1), ('untold', NULL, 2)")
         await catalogue.run_statement("INSERT INTO told VALUES ('told')")
         await catalogue.migrate()
-        assert [one.state == one.name for one in await catalogue.list_page("", 100)] == [True] * 4
+        assert [one.state == one.name for one in await catalogue.list_databases()] == [True] * 4
         assert (await catalogue.count_databases(), await catalogue.count_databases(awake=True)) == (4, 2)
         assert [one.database_id for one in await catalogue.tombstones_awaiting_follower_drop()] == ["untold"]
 
