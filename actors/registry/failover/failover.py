@@ -8,7 +8,7 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
-from raylite.actors.registry.catalogue.awake import primary_config, region_of_replica
+from raylite.actors.registry.catalogue.awake import ENTRIES_PER_TURN, primary_config, region_of_replica
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.placement.hosts import Destination, HostPool
 from raylite.actors.registry.placement.moves import DatabaseMover, in_batches
@@ -155,7 +155,9 @@ class Failover:
             return self._hosts.destination(entry, decision.successor.host).host
 
         used, unused = list[str](), list[str]()
-        for entry, actor in self._databases.awake_databases.guests_of_host(name):
+        for number, (entry, actor) in enumerate(self._databases.awake_databases.guests_of_host(name), 1):
+            if number % ENTRIES_PER_TURN == 0:
+                await asyncio.sleep(0)
             if actor != primary_actor_name(entry.name):
                 continue
             if self._reconciler.has_only_hosted_primary(entry):
@@ -174,6 +176,7 @@ class Failover:
                 self._locations.record_failure(node, moved[0].name)
             for entry in moved:
                 self._record_failover(entry, node, trouble, entry.primary_process, decisions[entry.name])
+            await asyncio.sleep(0)  # a batch that must still wait for its time has not yielded
 
     def _only_lacks_file(self, entry: DatabaseEntry) -> bool:
         return self._trouble(entry) == Trouble(Fault.REPLAYING) and not self._has_failed(
