@@ -85,8 +85,7 @@ async def read_positions(
 
     async def ask(primary: Primary, name: str, database_id: str) -> None:
         found[database_id] = await _position(name, primary.upload_commit_position(database_id))
-        if found[database_id].bookmark and not deadline.expired():
-            deadline.reschedule(asyncio.get_running_loop().time() + _ROUND_SECONDS)
+        _extend_after_success(deadline, found[database_id])
 
     awake = primaries_by_process(one for one in entries if not one.is_hibernating)
     with suppress(TimeoutError):
@@ -122,11 +121,17 @@ async def wake_and_read_positions(call: ActorMethodCaller, databases: Positions)
             partial(upload, database_id), dict.fromkeys((Unavailable, DatabaseNotFound), _FAILOVER_SECONDS)
         )
         found[database_id] = await _position(databases[database_id].name, work)
+        _extend_after_success(deadline, found[database_id])
 
     with suppress(TimeoutError):
-        async with asyncio.timeout(_ROUND_SECONDS):
+        async with asyncio.timeout(_ROUND_SECONDS) as deadline:
             await _for_each(databases, ask)
     return {database_id: one for database_id, one in found.items() if one.bookmark or one.problem}
+
+
+def _extend_after_success(deadline: asyncio.Timeout, position: CommitPosition) -> None:
+    if position.bookmark and not deadline.expired():
+        deadline.reschedule(asyncio.get_running_loop().time() + _ROUND_SECONDS)
 
 
 async def _position(name: str, upload: Awaitable[Bookmark | None]) -> CommitPosition:
