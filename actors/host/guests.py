@@ -207,8 +207,9 @@ class HostedActorSupervisor:
             await self._wait_until_started(guest, limits.ACTOR_CALL_TIMEOUT_SECONDS)
         if (guest := self._assigned_guests.get(name)) is None:
             return ActorNotHostedReply()
-        if method in SleeperCalls.METHODS and (sleeper := self.find_sleeper(name)):
-            return getattr(sleeper, method)(*arguments)
+        sleeper = self.find_sleeper(name) if method in SleeperCalls.METHODS else None
+        if sleeper and (answer := getattr(sleeper, method)(*arguments)) is not NotImplemented:
+            return answer
         guest.call_count += 1
         try:
             is_query = method == "ask"

@@ -7,6 +7,7 @@ from typing import Final
 
 from raylite.actors.host.guest import HostedActor
 from raylite.actors.primary.sleep import SleepRecord
+from raylite.protocol.database_limits import VersionedLimits
 from raylite.protocol.errors import DatabaseNotFound
 from raylite.protocol.quorum import Members
 from raylite.runtime.platform.machine import boottime
@@ -15,7 +16,7 @@ from raylite.runtime.platform.machine import boottime
 class SleeperCalls:
     """Stands in for a sleeping `Primary`. Any other call resumes it, which opens no file and sends nothing."""
 
-    METHODS: Final = frozenset({"flush_to_cold_storage", "quiesce"})
+    METHODS: Final = frozenset({"flush_to_cold_storage", "quiesce", "set_limits"})
 
     def __init__(
         self, guest: HostedActor, record: SleepRecord, end: Callable[[HostedActor, BaseException], None]
@@ -27,6 +28,11 @@ class SleeperCalls:
 
     def flush_to_cold_storage(self) -> None:
         """Do nothing, because a primary uploads its log before it sleeps."""
+
+    def set_limits(self, database_id: str, new: VersionedLimits) -> object:
+        """Return `NotImplemented` unless the primary has these limits already."""
+        is_known = database_id == self.database_id and new.version <= self._record.config.limits.version
+        return None if is_known else NotImplemented
 
     def quiesce(self, database_id: str, idle_seconds: float, _compacts: bool) -> Members | None:
         """Never resume again, unless the database has been idle for less than `idle_seconds`. See `Primary.quiesce`."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import filterfalse
 from typing import Final
 
@@ -115,7 +115,7 @@ class DatabaseActorReconciler:
         self._spawn_task(find_others())
 
     async def _track_wanted_guests(self, is_running: Callable[[str], bool]) -> None:
-        unfinished = []
+        unfinished, with_limits = [], []
         async for entry in self._awake.scan():
             self._guests[entry.name] = [
                 TrackedGuest(
@@ -123,13 +123,27 @@ class DatabaseActorReconciler:
                 )
                 for actor, process in entry.processes_by_actor.items()
             ]
-            if not entry.is_hosted or entry.limits.version or _regions_missing_always_on_replica(entry):
+            if not entry.is_hosted or _regions_missing_always_on_replica(entry):
                 unfinished.append(entry.name)
+            elif entry.limits.version:
+                with_limits.append(entry.name)
         await (
             self._host_pool.adopt_existing_hosts()
         )  # each host gets a complete list, and its reports start work
         for name in unfinished:
             self.schedule_reconcile(name)
+        names = iter(with_limits)
+        for _ in with_limits[: limits.MAX_DATABASES_RECONCILED_AT_ONCE]:
+            self._spawn_task(self._resend_limits(names))
+
+    async def _resend_limits(self, names: Iterator[str]) -> None:
+        """An earlier registry may have left limits unsent. Every tenant may have some, so this avoids the lane."""
+        for name in names:
+            try:
+                await self._lock_and_reconcile(name)
+            except Error:
+                self.schedule_reconcile(name)
+            await asyncio.sleep(0)
 
     def stop_unless_wanted(self, processes: Iterable[str]) -> None:
         """Stop those of the processes that are dedicated to a guest which the catalogue does not have."""

@@ -328,6 +328,21 @@ def test_idle_primary_sleeps_although_its_host_has_room():
 
 
 @pytest.mark.slow
+def test_only_new_limits_resume_a_sleeper():
+    async def use(system, driver, database):
+        await database.set_limits(read_only=True)
+        record = await asleep(system)
+        system.kill("registry")
+        await asyncio.sleep(20)
+        assert system.service("registry")._reconciler.find_primary("shop").limits_version == 1
+        assert system.guests[SHOP][0].service.guest_supervisor.sleep.sleepers[SHOP] is record
+        with pytest.raises(Error, match="read-only"):
+            await insert(database, 2)
+
+    with_sleeping_shop(use)
+
+
+@pytest.mark.slow
 def test_backup_and_final_upload_open_nothing():
     async def use(system, driver, database):
         record, registry_id = await asleep(system), system.service("registry")._catalogue_id
