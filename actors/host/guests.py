@@ -38,6 +38,7 @@ from raylite.protocol.cursor import CursorRequest
 from raylite.protocol.database_limits import VersionedLimits
 from raylite.protocol.errors import Error, NotPrimary, Overloaded, Unreachable
 from raylite.protocol.hosting import (
+    GUESTS_PER_MESSAGE,
     ActorNotHostedReply,
     GuestListPage,
     HostActorAssignments,
@@ -335,7 +336,10 @@ class HostedActorSupervisor:
         self._expected_page = page.version, page.number + 1
         self._assign_guests(page.guests, page)
         if page.is_last:  # each listed guest has the list's version now
-            self._unassign_guests([*self._assigned_guests], page.version)
+            stale = [
+                name for name, one in self._assigned_guests.items() if one.assignment_version < page.version
+            ]
+            self._unassign_gradually(stale, page.version)
             self._ignore_through_version = max(self._ignore_through_version, page.version)
             if page.full_list_request_id == self.pending_assignments_request_id:
                 self.pending_assignments_request_id = 0
@@ -378,6 +382,12 @@ class HostedActorSupervisor:
         for name in names:
             if self._is_newer_assignment(name, version):
                 self._unassign_guest(name, version)
+
+    def _unassign_gradually(self, names: Sequence[str], version: int) -> None:
+        """A host that returns after a failover has lost all its guests, and must keep renewing its lease."""
+        self._unassign_guests(names[:GUESTS_PER_MESSAGE], version)
+        if rest := names[GUESTS_PER_MESSAGE:]:
+            asyncio.get_running_loop().call_soon(self._unassign_gradually, rest, version)
 
     def _is_newer_assignment(self, name: str, version: int) -> bool:
         guest = self._assigned_guests.get(name)

@@ -251,6 +251,20 @@ def test_list_takes_effect_in_pages_and_a_missing_page_rejects_it(in_host):
     in_host(case)
 
 
+def test_many_stale_guests_stop_in_turns_unless_they_return(in_host, monkeypatch):
+    monkeypatch.setattr(guests, "GUESTS_PER_MESSAGE", 2)
+
+    async def case(host):
+        await host.assign(1, "abcde")
+        host.guests.apply_list(GuestListPage(2, ()))
+        assert host.running == ["c", "d", "e"]
+        host.guests.apply_list(GuestListPage(3, (config_of("e"),), is_last=False))
+        await asyncio.sleep(1)
+        assert host.running == ["e"]
+
+    in_host(case)
+
+
 def test_only_uploaded_primaries_that_nobody_uses_are_released(in_host, monkeypatch):
     async def find_uploaded(_host, unopened):
         return {one for one in unopened if one.name != "primary:e"}
