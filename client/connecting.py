@@ -5,6 +5,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 
 from raylite.client import pickles  # noqa: F401 - it defines how handles are pickled
 from raylite.client.admin.registry_calls import ask_registry
@@ -158,12 +159,10 @@ async def connect_async(
     if region or declared_region():
         await check_region_is_known(joined, here)
     runtime = await process.runtime_for_running_loop(joined)
-    entry = await ask_registry(
-        runtime,
-        GetOrCreateDatabase(name, location_hint or "", here, mode, where, changes)
-        if create
-        else LookUp(name),
+    request = (
+        GetOrCreateDatabase(name, location_hint or "", here, mode, where, changes) if create else LookUp(name)
     )
+    entry = await runtime.lookups.look_up(name, partial(ask_registry, runtime, request))
     where.check_is_met(entry.name, entry.allowed_regions, jurisdiction_name(entry, joined))
     database = open_database_handle(runtime, entry, here)
     if create and entry.state is DatabaseState.CREATING and may_have_warning(describe_entry(entry, joined)):

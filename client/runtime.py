@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Callable
 from typing import Protocol
 from weakref import WeakSet
 
+from raylite.client.lookups import SharedLookups
 from raylite.client.regions import default_region, process_region
 from raylite.protocol.system import Settings
 from raylite.router import backends
@@ -49,6 +50,7 @@ class Runtime:
         self.uses_direct_connections = streams
         self.actor_client = peers or backends.load_ray_backend().actor_client
         self.routing_table_watcher = RoutingTableWatcher(settings, self.actor_client)
+        self.lookups = SharedLookups(self.actor_client)
         self.attached_routers: WeakSet[DetachableRouter] = WeakSet()
         self._transports: dict[str, ClientTransport] = {}
         self.is_in_process_system = is_in_process_system

@@ -123,6 +123,14 @@ class LookUp(Operation[DatabaseEntry], frozen=True):
     effect = Effect.READS
 
 
+class FindEntries(Operation[dict[str, DatabaseEntry]], frozen=True):
+    """Do as `LookUp` for several keys. Those of unknown or unfinished databases are left out."""
+
+    keys: tuple[str, ...]
+
+    effect = Effect.READS
+
+
 class FindDatabaseId(Operation[str], frozen=True):
     """Get the id of the database with this id or name, or "". Unlike `LookUp`, this needs none of its followers."""
 

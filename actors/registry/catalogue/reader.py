@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+
 from raylite.actors.registry.catalogue.databases import DatabaseEntryStore
 from raylite.actors.registry.dispatch import Needs, handles
 from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries, primaries_by_process
@@ -9,6 +11,7 @@ from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
 from raylite.protocol.errors import DatabaseNotFound
 from raylite.runtime.ports.registry import (
     FindDatabaseId,
+    FindEntries,
     GetLimits,
     ListAwakePrimaries,
     ListEntries,
@@ -30,6 +33,15 @@ class CatalogueReader:
             return (await self._catalogue.get_by_id_or_name(operation.key)).database_id
         except DatabaseNotFound:
             return ""
+
+    @handles(FindEntries, Needs.QUORUM)
+    async def find_entries(self, operation: FindEntries) -> dict[str, DatabaseEntry]:
+        found = {}
+        for key in operation.keys:
+            with contextlib.suppress(DatabaseNotFound):
+                if (entry := await self._catalogue.get_by_id_or_name(key)).members is not None:
+                    found[key] = entry
+        return found
 
     @handles(ListEntries, Needs.QUORUM)
     async def list_page(self, operation: ListEntries) -> PageOfDatabaseEntries:
