@@ -38,6 +38,7 @@ class GuestActivitySampler:
         self._active_at: dict[PrimaryOrReplica, float] = {}
         self._quiet: dict[PrimaryOrReplica, _QuietGuest] = {}  # the longest idle first
         self._quiet_buffer_bytes = 0
+        self._untaken_idle_since: dict[PrimaryOrReplica, float] = {}
         self._last_sampled_at = boottime()
         self._last_query_counts: dict[PrimaryOrReplica, int] = {}
         self._busiest_guests: GuestActivityRanking = ()
@@ -74,6 +75,7 @@ class GuestActivitySampler:
         self._active_at[guest] = boottime()
         if guest in self._quiet:
             self._quiet_buffer_bytes -= self._quiet.pop(guest).buffer_bytes
+            self._untaken_idle_since.pop(guest, None)
 
     def find_quiet_guests(self) -> None:
         """Stop sampling the guests that can serve queries, and have had no work for `QUIET_AFTER_SECONDS`."""
@@ -88,10 +90,19 @@ class GuestActivitySampler:
         for one, quiet in found.items():
             del self._active_at[one]
             self._quiet_buffer_bytes += quiet.buffer_bytes
+            self._untaken_idle_since[one] = quiet.idle_since
             self._last_query_counts[one] = one.query_responder.overall_query_statistics.queries
             self._positions.record(one)
         if found:
             self._quiet = dict(sorted((self._quiet | found).items(), key=itemgetter(1)))
+
+    def take_long_idle_guests(self, seconds: float) -> set[PrimaryOrReplica]:
+        """Return the quiet guests that have been idle for `seconds`, each only once until it has had work again."""
+        latest = boottime() - seconds
+        found = {one for one, since in self._untaken_idle_since.items() if since <= latest}
+        for one in found:
+            del self._untaken_idle_since[one]
+        return found
 
     def rank_idle_and_busy_guests(
         self, kept: Container[str]

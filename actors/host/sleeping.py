@@ -232,9 +232,9 @@ class SleepScheduler:
         seconds = max(SLEEP_AFTER_SECONDS, upload_seconds)
         while True:
             await asyncio.sleep(seconds / 4)
-            for guest in [*self.running]:
-                service = guest.primary_or_replica if guest in self.running else None
-                if service and service.idle_timer.idle_seconds >= seconds:
+            idle = self._activity.take_long_idle_guests(seconds)
+            for guest in [one for one in self.running if one.primary_or_replica in idle]:
+                if guest in self.running and guest.primary_or_replica not in self._activity.active_guests:
                     self.put_to_sleep(guest)
                     await asyncio.sleep(0)
 

@@ -322,6 +322,9 @@ def test_idle_primary_sleeps_although_its_host_has_room():
             await asyncio.sleep(0.9 * sleeping.SLEEP_AFTER_SECONDS)
             assert not is_asleep(system)
         await until(lambda: is_asleep(system), sleeping.SLEEP_AFTER_SECONDS / 2, pause=0.25)
+        system.service(SHOP)  # as for a timer
+        assert not is_asleep(system)
+        await until(lambda: is_asleep(system), sleeping.SLEEP_AFTER_SECONDS, pause=0.25)
         assert await rows(database) == [1, 2, 3, 4]
 
     with_sleeping_shop(use)
