@@ -38,9 +38,8 @@ MADE_PRIVATE = {
 def with_intended_changes(released):
     """Apply the intended breaks to the last release's surface."""
     released["raylite.dbapi.connect"]["defaults"]["consistency"] = "always-primary"
-    released["raylite.init"]["defaults"]["hibernate"] = released["cli raylite up --hibernate"]["value"] = (
-        3600.0
-    )
+    released["raylite.init"]["defaults"]["hibernate"] = 3600.0
+    released["cli raylite up --hibernate"]["value"] = "3600.0"
     for kind, members in MADE_PRIVATE.items():
         for member in members.split():
             del released[f"raylite.{kind}.{member}"]
