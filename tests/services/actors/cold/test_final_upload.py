@@ -78,7 +78,9 @@ def test_database_deleted_during_the_upload_is_no_failure(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("broken", [("primary:a", "flush_to_cold_storage"), ("registry", "list_awake_primaries")])
+@pytest.mark.parametrize(
+    "broken", [("primary:a", "flush_to_cold_storage"), ("registry", "list_awake_primaries")]
+)
 def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, broken):
     called = set()
 
