@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from ray._private.label_utils import validate_node_label_syntax
 
@@ -45,10 +47,12 @@ def test_a_name_that_could_be_misread_is_refused(name: str) -> None:
 
 
 @given(_TEXTS)
+@example("0" * 32)
 def test_database_names_hold_only_what_the_rule_says(text: str) -> None:
     plain = set("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789")
     right = 0 < len(text) <= NAME_CHARACTERS and text[0] in plain and set(text) <= plain | {"-", "_"}
-    assert _accepted(checked_database_name, text) == right
+    is_id = re.sub("[0-9a-fA-F]", "0", text) in ("0" * 32, "00000000-0000-0000-0000-000000000000")
+    assert _accepted(checked_database_name, text) == (right and not is_id)
 
 
 @given(_TEXTS)
