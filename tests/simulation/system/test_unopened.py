@@ -107,6 +107,7 @@ class Fleet:
 
 def run(case, count, in_use=0, **options):
     async def scenario(system):
+        system.loop.most_events += 2000 * count
         fleet = Fleet(system)
         await fleet.create(count, in_use)
         await case(fleet)
