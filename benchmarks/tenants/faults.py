@@ -108,6 +108,7 @@ async def interrupted_migration(folder: Path, names: Sequence[str]) -> dict[str,
             cwd=folder,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.DEVNULL,
+            stderr=asyncio.subprocess.DEVNULL,
         )
 
     began, first = time.monotonic(), await start()
