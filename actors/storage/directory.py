@@ -428,6 +428,12 @@ def list_generation_folders(path: Path) -> list[Path]:
     return [folder for one in paths for folder in one.glob(f"{_GENERATION_FOLDER_PREFIX}*")]
 
 
+def has_only_first_generation(path: Path) -> bool:
+    """Return whether the directory `path` has a database file that no later owner has taken over."""
+    folders = path.glob(f"{_GENERATION_FOLDER_PREFIX}*")
+    return [one.name.removeprefix(_GENERATION_FOLDER_PREFIX).lstrip("0") for one in folders] == ["1"]
+
+
 def encode_idempotency_keys_file(applied: Bookmark, keys: IdempotencyKeys) -> bytes:
     """Return the contents of the `keys` file: a checksum, the position `applied` and the idempotency keys."""
     body = str(applied).encode() + keys.encode()

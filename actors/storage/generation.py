@@ -33,6 +33,7 @@ from raylite.actors.storage.directory import (
     DIRECTORIES_READ_IN_PROCESS,
     DatabaseDirectory,
     DatabaseFileMetadata,
+    has_only_first_generation,
     read_file_metadata,
     remove_generation_folder,
     stop_direct_file_readers,
@@ -185,15 +186,18 @@ class DatabaseFileGeneration:
 
     @staticmethod
     def remove_unused_prepopulated_dir(path: Path) -> None:
-        """Delete a directory that `prepopulate_with_database_file` filled, unless a process uses or has used it."""
-        if not path.is_dir():
+        """Delete a directory that `prepopulate_with_database_file` filled, unless a process uses or has used it.
+
+        Any other directory is not locked, because that would remove the stamp of its sleeping primary.
+        """
+        if not has_only_first_generation(path):
             return
         try:
             directory = DatabaseDirectory.create_and_lock(path, 0)
         except Unreachable:
             return
         try:
-            if directory.list_file_generation_folders() == [directory.file_generation_folder_path(1)]:
+            if has_only_first_generation(path):
                 shutil.rmtree(path)
         finally:
             directory.unlock()
