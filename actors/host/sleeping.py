@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 from bisect import bisect_left, insort
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Container, Iterator
@@ -46,7 +45,7 @@ class Sleepers:
     def __init__(self) -> None:
         self._records: dict[str, SleepRecord] = {}
         self._longest_idle_first: list[tuple[float, str]] = []
-        self._next_due_at = math.inf
+        self._next_due_first: list[tuple[float, str]] = []
         self.follower_counts: Counter[str] = Counter()
         self.database_bytes = 0
 
@@ -62,13 +61,14 @@ class Sleepers:
     def add(self, name: str, record: SleepRecord) -> None:
         self._records[name] = record
         insort(self._longest_idle_first, (record.idle_since, name))
-        self._next_due_at = min(self._next_due_at, record.due_at)
+        insort(self._next_due_first, (record.due_at, name))
         self._count(record, 1)
 
     def take(self, name: str) -> SleepRecord:
         """Remove and return a record, so that it is used only once."""
         record = self._records.pop(name)
         del self._longest_idle_first[bisect_left(self._longest_idle_first, (record.idle_since, name))]
+        del self._next_due_first[bisect_left(self._next_due_first, (record.due_at, name))]
         self._count(record, -1)
         return record
 
@@ -84,13 +84,8 @@ class Sleepers:
         return [*islice(idle, count)]
 
     def due(self) -> list[str]:
-        """Return the sleepers whose timers have expired."""
-        now = boottime()
-        if now < self._next_due_at:
-            return []
-        times = {name: record.due_at for name, record in self._records.items()}
-        self._next_due_at = min(times.values(), default=math.inf)
-        return sorted((name for name, at in times.items() if at <= now), key=times.__getitem__)
+        """Return the sleepers whose timers have expired, the most overdue first."""
+        return [name for _, name in self._next_due_first[: bisect_left(self._next_due_first, (boottime(),))]]
 
     def lagging_on(self, follower: str) -> list[str]:
         """Return the sleepers whose last entry this follower has not acknowledged."""
