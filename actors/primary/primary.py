@@ -1138,7 +1138,7 @@ class Primary(GuestService):
             file.describe_closed(),
             archive,
             restore_check,
-            dispatcher.checkpointer.old_data_due,
+            dispatcher.checkpointer.old_data_due_after_sleep(),
             boottime() - self.idle_timer.idle_seconds,
             self.query_responder.overall_query_statistics,
             self._usage_meter,

@@ -68,6 +68,11 @@ class Checkpointer:
         """Whether no checkpoint is running, waiting or failing."""
         return not (self._is_running or self._is_requested or self.disk_full_error)
 
+    def old_data_due_after_sleep(self) -> OldDataDue | None:
+        """Return `old_data_due`, or None if the sleep's checkpoint has left nothing to resume the primary for."""
+        file = self._file
+        return self.old_data_due if self.old_data_due and (not file.has_engine or file.has_old_data) else None
+
     def wal_limit_error(self) -> StorageFull | Overloaded | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
         size = self._file.wal_bytes

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from tests.simulation.system.helpers import core_of, give_up, insert, replace_primary, rows, until, used
@@ -18,6 +19,7 @@ from raylite.actors.host import sleeping
 from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import DatabaseDirectory, remove_unused_directories
+from raylite.actors.writer import result_expiry
 from raylite.policies.placement import hosts
 from raylite.protocol import limits
 from raylite.protocol.config import Config
@@ -328,6 +330,23 @@ def test_idle_primary_sleeps_although_its_host_has_room():
         assert await rows(database) == [1, 2, 3, 4]
 
     with_sleeping_shop(use)
+
+
+@pytest.mark.slow
+def test_sleeper_resumes_after_a_write_only_to_drop_returned_rows():
+    async def use(system, driver, database):
+        assert (await asleep(system)).old_data_due is None
+        await database.prepare("INSERT INTO t VALUES (2) RETURNING ?").bind("the-secret").run()
+        await asleep(system)
+        await rows(database)  # a read does not load the stored results
+        folder = Path((await asleep(system)).folder).parent
+        assert b"the-secret" in (folder / "keys").read_bytes()
+        await asyncio.sleep(result_expiry.OLD_DATA_SECONDS + 5)
+        assert b"the-secret" not in (folder / "keys").read_bytes()
+        assert (await asleep(system)).old_data_due is None
+
+    with mock.patch.object(result_expiry, "OLD_DATA_SECONDS", 20.0):
+        with_sleeping_shop(use)
 
 
 @pytest.mark.slow
