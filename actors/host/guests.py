@@ -118,7 +118,9 @@ class HostedActorSupervisor:
         self.guest_names_stuck_stopping: dict[str, None] = {}
         self.stopped_guest_count = self.primary_count = 0
         self.activity = GuestActivitySampler()
-        self.sleep = SleepScheduler(host.spawn, self.activity, self._resume_named)
+        self.sleep = SleepScheduler(
+            host.spawn, self.activity, self._resume_named, host.settings.config.upload_seconds
+        )
         self.rejects_queries_until = 0.0
         self.unopened: dict[str, HostedActor] = {}
         self.upload_check = UploadCheck(host, self.unopened.values(), self._open_later)

@@ -93,7 +93,7 @@ class Host(DatabaseProcess):
         self.process_context.assignment_check.report_now()
         self.spawn(self._follower_monitor.run())
         self.spawn(self._sleep.make_room())
-        self.spawn(self._sleep.put_idle_to_sleep(settings.config.upload_seconds))
+        self.spawn(self._sleep.put_idle_to_sleep())
         self.spawn(self.guest_supervisor.upload_check.run())
         self.spawn(self._sleep.resume_due_sleepers())
         self.spawn(self.process_context.successor_watch.run(settings))

@@ -19,8 +19,10 @@ from raylite.protocol.errors import Overloaded
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.tasks import SpawnTaskCallback
 
-SLEEP_AFTER_SECONDS: Final = 60.0
+SLEEP_AFTER_SECONDS: Final = 30.0
 """Idle time after which a primary sleeps although its host has room. A running one takes 30 times the memory."""
+SHORT_STAY_SECONDS: Final = 2.0
+"""Time for which a rarely used primary runs after it has resumed, unless more requests follow."""
 ROOM_WAIT_SECONDS: Final = 3.0
 """Time that a request waits for other guests to sleep."""
 STUCK_AFTER_SECONDS: Final = 2.0
@@ -100,6 +102,7 @@ class SleepScheduler:
 
     Args:
         resume: Resumes the named sleeper, or discards its record. A quiesced sleeper stays as it is.
+        upload_seconds: The setting. An idle primary runs for at least that long, so that sleep adds no upload.
 
     Attributes:
         running: The running guests, the least recently used first.
@@ -107,8 +110,13 @@ class SleepScheduler:
     """
 
     def __init__(
-        self, spawn: SpawnTaskCallback, activity: GuestActivitySampler, resume: Callable[[str], object]
+        self,
+        spawn: SpawnTaskCallback,
+        activity: GuestActivitySampler,
+        resume: Callable[[str], object],
+        upload_seconds: float,
     ) -> None:
+        self._sleep_after_seconds = max(SLEEP_AFTER_SECONDS, upload_seconds)
         self.max_running = self.max_running_at_peak = 1 << 30
         self.running: OrderedDict[HostedActor, float] = OrderedDict()  # the values are times to try again
         self.read_only: dict[HostedActor, None] = {}
@@ -154,6 +162,15 @@ class SleepScheduler:
             self.stop_waiting(guest)
         if len(self.running) > self.max_running:
             self._has_work.set()
+        primary = guest.primary_or_replica
+        if isinstance(primary, Primary) and primary.idle_timer.idle_seconds >= self._sleep_after_seconds:
+            asyncio.get_running_loop().call_later(SHORT_STAY_SECONDS, self._end_short_stay, guest)
+
+    def _end_short_stay(self, guest: HostedActor) -> None:
+        """A primary's last pause predicts its next one. Otherwise the many tenants with one query would fill a host."""
+        primary = guest.primary_or_replica
+        if guest in self.running and primary and primary.idle_timer.idle_seconds >= SHORT_STAY_SECONDS / 2:
+            self.put_to_sleep(guest)
 
     def remove(self, guest: HostedActor) -> None:
         """Stop counting a guest that no longer runs."""
@@ -222,9 +239,9 @@ class SleepScheduler:
             for name in self.sleepers.due()[: max(0, min(room, _MAX_DUE_RESUMES_PER_CHECK))]:
                 self._resume(name)
 
-    async def put_idle_to_sleep(self, upload_seconds: float) -> None:
-        """Put idle primaries to sleep, until cancelled. That waits for `upload_seconds`, and so adds no upload."""
-        seconds = max(SLEEP_AFTER_SECONDS, upload_seconds)
+    async def put_idle_to_sleep(self) -> None:
+        """Put idle primaries to sleep, until cancelled."""
+        seconds = self._sleep_after_seconds
         while True:
             await asyncio.sleep(seconds / 4)
             idle = self._activity.take_long_idle_guests(seconds)

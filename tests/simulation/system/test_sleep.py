@@ -333,6 +333,24 @@ def test_idle_primary_sleeps_although_its_host_has_room():
 
 
 @pytest.mark.slow
+def test_rarely_used_primary_sleeps_again_at_once():
+    async def use(system, driver, database):
+        for pauses, is_asleep_afterwards in (
+            ([sleeping.SLEEP_AFTER_SECONDS], True),
+            ([sleeping.SLEEP_AFTER_SECONDS / 2], False),
+            ([sleeping.SLEEP_AFTER_SECONDS, 0.75 * sleeping.SHORT_STAY_SECONDS], False),
+        ):
+            await asleep(system)
+            for seconds in pauses:
+                await asyncio.sleep(seconds)
+                await insert(database, int(system.loop.now))
+            await asyncio.sleep(2 * sleeping.SHORT_STAY_SECONDS)
+            assert is_asleep(system) == is_asleep_afterwards
+
+    with_sleeping_shop(use)
+
+
+@pytest.mark.slow
 def test_sleeper_resumes_after_a_write_only_to_drop_returned_rows():
     async def use(system, driver, database):
         assert (await asleep(system)).old_data_due is None
