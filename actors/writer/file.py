@@ -406,6 +406,7 @@ class PrimaryDatabaseFile:
         if frames != copied:
             return self._wal_reader.used_wal_bytes
         self._generation.set_applied_position(committed, self._idempotency_keys)
+        self._generation.directory.remove_added_idempotency_keys()  # from a replica whose file this was
         self._wal_reader.reset_used_wal_bytes()
         return self._wal_reader.used_wal_bytes
 
@@ -420,9 +421,7 @@ class PrimaryDatabaseFile:
         Return the bytes of the WAL that are still in use.
         """
         self._idempotency_keys.replace_results_through(sequence, without_rows)
-        if not self.checkpoint(committed):
-            self._generation.directory.remove_added_idempotency_keys()
-            self.engine.truncate_wal()
+        self.empty_wal(committed)
         return self.wal_bytes
 
     @property

@@ -95,6 +95,18 @@ def test_returned_row_leaves_the_files_of_a_sleeper():
 
 
 @pytest.mark.slow
+def test_sleeper_does_not_keep_the_results_that_a_replica_added():
+    async def use(system, driver):
+        database = await prepared(driver, "shop")
+        (system.service("primary:shop")._directory.path / "keys.added").write_text(MARKER)
+        await insert(database, 1)
+        await asleep(system)
+        assert not places_with_marker(system)
+
+    used(use, config=Config(placement="shared"), limits={"DRILL_SECONDS": 1e9})
+
+
+@pytest.mark.slow
 def test_old_row_leaves_a_hibernating_database_although_the_followers_restart():
     async def use(system, driver):
         await with_overwritten_marker(system, driver)
