@@ -102,7 +102,7 @@ class SleepScheduler:
 
     Args:
         resume: Resumes the named sleeper, or discards its record. A quiesced sleeper stays as it is.
-        upload_seconds: The setting. An idle primary runs for at least that long, so that sleep adds no upload.
+        upload_seconds: The setting. A shorter pause never counts as idle, so that sleep adds few uploads.
 
     Attributes:
         running: The running guests, the least recently used first.
