@@ -239,6 +239,8 @@ class Registry:
             self._repair_raft_membership,
             self._max_concurrent_repairs,
         )
+        moves = DatabaseMover(databases, reconciler, hosts, locations, cluster, surveyor)
+        self._placer = Placer(databases, supervision, hosts, moves, reconciler, settings.config, queue)
         self._hibernator = Hibernator(
             databases,
             reconciler,
@@ -247,6 +249,7 @@ class Registry:
             settings,
             spawn,
             self._log_audit.record_database_follower_set,
+            self._placer.promoter.has_contested_slot,
         )
         self._membership_repair = MembershipRepair(databases, cluster, bootstrapper, self._vacancies, queue)
         self._follower_reconciler = FollowerReconciler(
@@ -259,8 +262,6 @@ class Registry:
             self._log_audit,
             cluster,
         )
-        moves = DatabaseMover(databases, reconciler, hosts, locations, cluster, surveyor)
-        self._placer = Placer(databases, supervision, hosts, moves, reconciler, settings.config, queue)
         self._relocator = Relocator(
             databases, self._placer, self._waker, bootstrapper, cluster, settings.regions, queue
         )

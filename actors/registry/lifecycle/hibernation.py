@@ -39,6 +39,8 @@ _MAX_HIBERNATION_RETRY_SECONDS: Final = 30.0
 
 Its primary can be idle for days while a replica is in use.
 """
+CONTESTED_SLOT_IDLE_SECONDS: Final = 600.0
+"""Idle time after which a database gives up dedicated processes that it would not get again. They cannot sleep."""
 
 
 class Hibernator:
@@ -58,7 +60,9 @@ class Hibernator:
         settings: Settings,
         spawn: SpawnTaskCallback,
         on_hibernated: Callable[[Members], None],
+        has_contested_slot: Callable[[DatabaseEntry], bool],
     ) -> None:
+        self._has_contested_slot = has_contested_slot
         self._databases = databases
         self._reconciler = reconciler
         self._publisher = publisher
@@ -79,12 +83,16 @@ class Hibernator:
         await self._publisher.publish_pending_changes()
         return True
 
+    def _idle_limit(self, entry: DatabaseEntry) -> float:
+        seconds = self.hibernate_after_seconds
+        return min(seconds, CONTESTED_SLOT_IDLE_SECONDS) if self._has_contested_slot(entry) else seconds
+
     async def hibernate_if_idle(self, entry: DatabaseEntry) -> bool:
-        """Hibernate a database if it has been idle for `hibernate_after_seconds`. Return whether it hibernated."""
+        """Hibernate a database if it has been idle for long enough. Return whether it hibernated."""
         # With a short idle time, no primary would run long enough to compact its followers' logs.
         return await self.hibernate(
             entry,
-            self.hibernate_after_seconds,
+            self._idle_limit(entry),
             compacts=self.hibernate_after_seconds
             < self._upload_seconds + 2 * limits.LOG_COMPACTION_DELAY_SECONDS,
         )
@@ -153,7 +161,7 @@ class Hibernator:
                 continue
             is_primary = actor == primary_actor_name(entry.name)
             # A replica waits longer, because it usually closes with its database.
-            due_seconds = max(self.hibernate_after_seconds, limits.MIN_AWAKE_BEFORE_HIBERNATE_SECONDS) * (
+            due_seconds = max(self._idle_limit(entry), limits.MIN_AWAKE_BEFORE_HIBERNATE_SECONDS) * (
                 1 if is_primary else 2
             )
             is_due = bool(self.hibernate_after_seconds) and idle_seconds >= due_seconds

@@ -73,7 +73,7 @@ class Placer:
         self._reconciler = reconciler
         self._config = config
         self._index = UnitIndex(config)
-        self._promoter = Promoter(self._awake, supervision, config)
+        self.promoter = Promoter(self._awake, supervision, config)
         self._relocations: dict[str, str] = {}
         self._in_flight: list[tuple[Unit, Place]] = []
         self._surplus_hosts: Sequence[str] = ()
@@ -113,7 +113,7 @@ class Placer:
 
     def on_host_report(self, report: ProcessReport) -> None:
         """Take the load of a host's guests into account."""
-        if self._promoter.on_host_report(report):
+        if self.promoter.on_host_report(report):
             self.reconsider()
 
     def bring_to_new_region(self, entry: DatabaseEntry) -> bool:
@@ -148,20 +148,20 @@ class Placer:
     def _on_entry_change(self, before: DatabaseEntry | None, after: DatabaseEntry | None) -> None:
         has_news = self._index.update(before, after)
         if before:
-            self._promoter.on_entry_change(before, after)
+            self.promoter.on_entry_change(before, after)
         if before and after:
             has_news |= before.placement_mode != after.placement_mode
         if has_news:
             self.reconsider()
 
     def _pause_seconds(self, _: Error | None) -> float:
-        seconds = 0.0 if self._promoter.is_waiting else self._next_optional_pass_at - boottime()
+        seconds = 0.0 if self.promoter.is_waiting else self._next_optional_pass_at - boottime()
         return max(seconds, _BUSY_INTERVAL_SECONDS)
 
     async def _survey(self) -> World:
         standings = await self._locations.standings()
         usable = await self._locations.usable_nodes()
-        self._promoter.slots = host_placement.max_databases_with_own_actors(self._config, len(usable))
+        self.promoter.slots = host_placement.max_databases_with_own_actors(self._config, len(usable))
         hosts = {}
         for name in self._hosts.host_names:
             host = self._hosts[name]
@@ -201,7 +201,7 @@ class Placer:
 
     def _groups(self) -> Iterator[tuple[Unit, Iterator[str]]]:
         """Yield each distinct unit with its actors. The busiest guests of a host that must be emptied come first."""
-        modes = self._promoter.wanted_modes()
+        modes = self.promoter.wanted_modes()
         relocating = [
             *filter(self._is_relocating, filter(None, map(self._awake.find_by_id, self._relocations)))
         ]
@@ -336,7 +336,7 @@ class Placer:
             # This stays after a dedicated actor's move, because Ray may start its process elsewhere than intended.
             self._retry_times[actor] = boottime() + _OPTIONAL_RETRY_SECONDS
         entry = self._databases.find_active_database(database_of_actor(actor))
-        unit = self._units_of(entry, self._promoter.wanted_modes()).get(actor) if entry else None
+        unit = self._units_of(entry, self.promoter.wanted_modes()).get(actor) if entry else None
         move = decide_move(unit, world) if unit else None
         try:
             if not (entry and unit and move and self._lanes[move.reason] is lane):
@@ -372,7 +372,7 @@ class Placer:
             self._in_flight.append((unit, to))
             stack.callback(self._in_flight.remove, (unit, to))
             if reason is Reason.MODE:
-                stack.enter_context(self._promoter.switching(entry))
+                stack.enter_context(self.promoter.switching(entry))
                 # Without the head, this fails before the move holds the lock that a failover needs.
                 to = to._replace(node=await self._locations.look_up(unit.process))
                 if to.is_dedicated and not await self._locations.is_head_up([to.node]):

@@ -68,6 +68,11 @@ class Promoter:
             retry_at = boottime() + SWITCH_RETRY_SECONDS
             self._cooldown_ends[key] = max(retry_at, self._cooldown_ends.get(key, 0.0))
 
+    def has_contested_slot(self, entry: DatabaseEntry) -> bool:
+        """Return whether a database has dedicated actors without being pinned, while others lack a slot."""
+        is_crowded = 0 < self.slots < len(self._awake.entries_by_name)
+        return is_crowded and not entry.is_hosted and self._mode(entry) is PlacementMode.AUTO
+
     @property
     def is_waiting(self) -> bool:
         """Whether the mere passing of time will change `wanted_modes`."""

@@ -17,9 +17,11 @@ from tests.simulation.system.helpers import (
     used,
 )
 from tests.simulation.system.mutation import Defect, mutation_test
+from tests.simulation.system.placement import created, one_slot
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
+from raylite.actors.registry.lifecycle import hibernation
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.system import REGISTRY_ACTOR_NAME, ROUTING_ACTOR_NAME, primary_actor_name
@@ -163,3 +165,21 @@ test_it_is_noticed_that = mutation_test(
         "time to wake",
     ),
 )
+
+
+def test_idle_database_gives_up_a_contested_dedicated_slot_early(monkeypatch):
+    monkeypatch.setattr(hibernation, "CONTESTED_SLOT_IDLE_SECONDS", 15.0)
+
+    async def use(system, driver):
+        one_slot()
+        await created(driver, "first")
+        await asyncio.sleep(30)
+        assert primary_actor_name("first") in system.actors
+        await created(driver, "pinned", placement="dedicated")
+        await created(driver, "hosted")
+        await until(lambda: primary_actor_name("first") not in system.actors, 20)
+        await asyncio.sleep(30)
+        assert primary_actor_name("pinned") in system.actors
+        assert primary_actor_name("hosted") in system.guests
+
+    used(use, rest_seconds=3600.0)
