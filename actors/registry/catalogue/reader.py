@@ -9,6 +9,7 @@ from raylite.actors.registry.dispatch import Needs, handles
 from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries, primaries_by_process
 from raylite.protocol.database_limits import NO_LIMITS, VersionedLimits
 from raylite.protocol.errors import DatabaseNotFound
+from raylite.protocol.errors.name_rules import is_database_id
 from raylite.runtime.ports.registry import (
     FindDatabaseId,
     FindEntries,
@@ -26,6 +27,7 @@ class CatalogueReader:
     def __init__(self, databases: DatabaseEntryStore) -> None:
         self._catalogue = databases.catalogue
         self._awake = databases.awake_databases
+        self._find_active = databases.find_active_database
 
     @handles(FindDatabaseId, Needs.QUORUM)
     async def find_id(self, operation: FindDatabaseId) -> str:
@@ -36,10 +38,13 @@ class CatalogueReader:
 
     @handles(FindEntries, Needs.QUORUM)
     async def find_entries(self, operation: FindEntries) -> dict[str, DatabaseEntry]:
+        await self._catalogue.check_lease()
         found = {}
         for key in operation.keys:
+            # An old database's name can be another one's id, which then has priority.
+            active = None if is_database_id(key) else self._find_active(key)
             with contextlib.suppress(DatabaseNotFound):
-                if (entry := await self._catalogue.get_by_id_or_name(key)).members is not None:
+                if (entry := active or await self._catalogue.get_by_id_or_name(key)).members is not None:
                     found[key] = entry
         return found
 

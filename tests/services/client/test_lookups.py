@@ -6,6 +6,7 @@ import pytest
 from tests.support.registry import intercept
 
 import raylite
+from raylite.client import lookups
 from raylite.protocol.errors import DatabaseNotFound, Unreachable
 from raylite.runtime.ports.registry import FindEntries, LookUp
 
@@ -43,6 +44,40 @@ def test_only_the_first_and_the_unknown_names_are_looked_up_alone(monkeypatch):
 def test_names_that_a_batch_lacks_are_created():
     names = [*NAMES, "new", "new", "other"]
     assert asyncio.run(connect_all(names, create=True)) == names
+
+
+def test_batch_sees_the_renames_and_deletions_before_it():
+    for name in "renamed", "deleted", "replaced":
+        raylite.connect(name, create=True).execute("CREATE TABLE old (a)")
+    raylite.rename_database("renamed", "later")
+    raylite.delete_database("deleted")
+    raylite.delete_database("replaced")
+    raylite.connect("replaced", create=True).execute("CREATE TABLE new (a)")
+
+    async def table_of(name):
+        try:
+            database = await raylite.connect_async(name)
+        except DatabaseNotFound:
+            return None
+        return (await database.execute("SELECT name FROM sqlite_schema")).rows
+
+    async def main():
+        return await asyncio.gather(*map(table_of, ("missing", "renamed", "later", "deleted", "replaced")))
+
+    assert asyncio.run(main()) == [None, None, [("old",)], None, [("new",)]]
+
+
+def test_batch_has_a_limit(monkeypatch):
+    sizes = []
+
+    async def record(perform, operation):
+        sizes.append(len(operation.keys))
+        return await perform(operation)
+
+    monkeypatch.setattr(lookups, "MAX_KEYS_PER_BATCH", 2)
+    intercept(monkeypatch, FindEntries, record)
+    assert asyncio.run(connect_all(NAMES)) == NAMES
+    assert sorted(sizes) == [1, 2, 2]
 
 
 def test_failed_batch_fails_no_lookup(monkeypatch):
