@@ -6,7 +6,7 @@ import asyncio
 import enum
 import math
 from collections.abc import Callable
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 
 from raylite.actors.hosting import SharedProcessResources
@@ -20,6 +20,7 @@ from raylite.protocol import limits
 from raylite.protocol.hosting import PrimaryOrReplicaConfig, primary_or_replica_name
 from raylite.protocol.system import Node, PrimaryConfig
 from raylite.runtime.platform.machine import boottime
+from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.ports.cluster import ActorEnvironment
 from raylite.runtime.ports.peers import PeerActorClient
 from raylite.runtime.stream.connection import RequestHandler
@@ -60,9 +61,6 @@ class HostedActor:
         assigned_at: The `boottime` of the assignment, from which an unopened primary is idle.
         uploaded_at: The `boottime` at which the followers last proved that an unopened primary needs no upload.
         promised_epoch: The epoch that a quorum has promised to an unopened primary, to fence its predecessors.
-        fencing_lock: Held while the host asks for that promise, because two requests would preempt each other.
-        started_or_stopped_event: Set when the guest starts, or is stopped before it has started.
-        stopped_event: Set in the state STOPPED.
     """
 
     def __init__(self, config: PrimaryOrReplicaConfig, version: int, failures: int = 0) -> None:
@@ -79,9 +77,29 @@ class HostedActor:
         self.assigned_at = boottime()
         self.uploaded_at = -math.inf
         self.promised_epoch: int | None = None
-        self.fencing_lock = asyncio.Lock()
-        self.started_or_stopped_event = asyncio.Event()
-        self.stopped_event = asyncio.Event()
+        self._start_event: asyncio.Event | None = None
+
+    # An event takes 800 bytes, so a sleeper has none.
+
+    @cached_property
+    def fencing_lock(self) -> asyncio.Lock:
+        """Held while the host asks for `promised_epoch`, because two requests would preempt each other."""
+        return asyncio.Lock()
+
+    @cached_property
+    def stopped_event(self) -> asyncio.Event:
+        """Set in the state STOPPED."""
+        return asyncio.Event()
+
+    async def wait_for_start(self, seconds: float) -> None:
+        """Wait at most `seconds` until a guest that has not started yet starts or stops."""
+        self._start_event = self._start_event or asyncio.Event()
+        await wait_for_event(self._start_event, seconds)
+
+    def _end_waits_for_start(self) -> None:
+        if self._start_event is not None:
+            self._start_event.set()
+            self._start_event = None
 
     @property
     def is_fenced(self) -> bool:
@@ -122,7 +140,7 @@ class HostedActor:
         service.query_responder.share_statistics_with_host_actor(host.query_responder)
         self.primary_or_replica = service
         self.state = HostedActorState.RUNNING
-        self.started_or_stopped_event.set()
+        self._end_waits_for_start()
         return service
 
     def fall_asleep(self, record: SleepRecord) -> None:
@@ -147,7 +165,7 @@ class HostedActor:
     def fence(self) -> None:
         """Stop serving at once. From here on the primary or replica has no effect on other actors."""
         self.state = HostedActorState.STOPPING
-        self.started_or_stopped_event.set()
+        self._end_waits_for_start()
         if self.primary_or_replica is not None:
             self.primary_or_replica.fence()
         self.reject_requests()

@@ -50,7 +50,6 @@ from raylite.protocol.query import Query
 from raylite.protocol.system import PrimaryConfig
 from raylite.runtime.platform import log, machine
 from raylite.runtime.platform.machine import boottime
-from raylite.runtime.platform.tasks import wait_for_event
 from raylite.runtime.stream.codec import WireMessage
 from raylite.runtime.stream.connection import Connection, HandlerResult
 from raylite.runtime.stream.group import LocalActorConnectionContext
@@ -461,7 +460,8 @@ class HostedActorSupervisor:
         until = boottime() + seconds
         while guest.state < HostedActorState.RUNNING and guest.quiesce_timer is None and boottime() < until:
             self._open_now(guest)
-            await wait_for_event(guest.started_or_stopped_event, _CONFIRMATION_RETRY_SECONDS)
+            if guest.state < HostedActorState.RUNNING:
+                await guest.wait_for_start(_CONFIRMATION_RETRY_SECONDS)
 
     def _open_now(self, guest: HostedActor) -> None:
         if guest not in self._opening_guests:
