@@ -301,7 +301,7 @@ class Host(DatabaseProcess):
             self._activity.find_quiet_guests()
 
     async def _release_memory_periodically(self) -> None:
-        """Periodically return the memory of stopped primaries and replicas to the operating system.
+        """Periodically return the memory of stopped and sleeping guests to the operating system.
 
         glibc keeps freed memory in the arena of the thread that allocated it. The next primary or replica may
         use another arena.
@@ -309,6 +309,6 @@ class Host(DatabaseProcess):
         closed = 0
         while True:
             await asyncio.sleep(_MEMORY_RELEASE_INTERVAL_SECONDS)
-            if closed != self.guest_supervisor.stopped_guest_count:
-                closed = self.guest_supervisor.stopped_guest_count
+            if closed != (count := self.guest_supervisor.stopped_guest_count + self._sleep.sleep_count):
+                closed = count
                 await threads.run_in_thread(machine.current_machine.release_free_heap_pages)

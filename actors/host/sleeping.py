@@ -107,6 +107,7 @@ class SleepScheduler:
     Attributes:
         running: The running guests, the least recently used first.
         read_only: Those of them that run beyond the peak. Their writes wait for room, so they can sleep again.
+        sleep_count: How often a guest has fallen asleep.
     """
 
     def __init__(
@@ -121,6 +122,7 @@ class SleepScheduler:
         self.running: OrderedDict[HostedActor, float] = OrderedDict()  # the values are times to try again
         self.read_only: dict[HostedActor, None] = {}
         self.sleepers = Sleepers()
+        self.sleep_count = 0
         self._spawn = spawn
         self._activity = activity
         self._resume = resume
@@ -303,5 +305,6 @@ class SleepScheduler:
         self._activity.remove(primary, keeps_position=True)
         self.remove(guest)
         self.sleepers.add(guest.name, record)
+        self.sleep_count += 1
         guest.fall_asleep(record)
         return True

@@ -35,7 +35,7 @@ MAX_HOST_LOOP_BLOCK_SECONDS: Final = 0.01
 """Total time for which all hosted databases may block the host's event loop before it handles other events."""
 HOST_STATEMENT_CACHE_SIZE: Final = 48
 """The size of a writer's statement cache in a host. A statement takes a few kilobytes, even in an idle database."""
-HOST_PAGE_CACHE_SECONDS: Final = 20.0
+HOST_PAGE_CACHE_SECONDS: Final = 4.0
 """Idle time after which a guest frees its page caches. The kernel still caches its file."""
 HEAP_TO_IDLE_CONNECTIONS_RATIO: Final = 5
 """A host's idle connections may take a fifth of SQLite's heap. Page caches stop growing at a quarter."""
