@@ -139,8 +139,9 @@ def apply(
     then lists the failures, and the exit status is 1. To resume after a failure or an interruption, run the command
     again.
 
-    The command applies files named like 0001_users.sql or 0001_users/migration.sql. Any other SQL file in a subfolder
-    is skipped with a warning, and so is 0001_users.down.sql if 0001_users.sql or 0001_users.up.sql exists.
+    The command applies files named like 0001_users.sql or 0001_users/migration.sql. Any other SQL file beside a
+    migration.sql is skipped with a warning, and so is 0001_users.down.sql if 0001_users.sql or 0001_users.up.sql
+    exists. An SQL file in any other subfolder fails the command.
     """
     target = resolve_target(name, url, data_dir, is_name=not is_pattern)
     _migrate(target, folder, parallel, data_dir, is_pattern=is_pattern, apply=True, as_json=as_json)
