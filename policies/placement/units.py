@@ -255,9 +255,11 @@ def _may_soon_leave(unit: Unit, world: World) -> bool:
         return True
     if (here := world.nodes.get(world.node_of(unit.process))) is None:
         return False
-    home = {world.standings[node.id] for node in world.nodes.values() if node.region == unit.region}
-    if here.region != unit.region and home - {Standing.DRAINING} and Standing.SETTLED not in home:
-        return True  # Ray still lists the nodes, so they may soon work
+    home = {node.id for node in world.nodes_up_to(Standing.FAILED) if node.region == unit.region}
+    with_host = {world.node_of(name) for name, one in world.hosts.items() if one.is_steady}
+    is_ready = any(world.standings[node] is Standing.SETTLED for node in home & with_host)
+    if here.region != unit.region and home and not is_ready:
+        return True  # Ray still lists the nodes, so they may soon work and have a host
     hosts = world.open_hosts(unit.allowed_regions, world.nodes_up_to(Standing.SUSPECT))
     others = [world.nodes[world.node_of(name)] for name in hosts if world.hosts[name].has_headroom]
     return is_misplaced(_wish(unit), here, others, world.regions)

@@ -64,6 +64,16 @@ CASES = {
     "home has failed": (hosted("far"), world(a=FAILED, b=FAILED), (Reason.REGION, "near", "host")),
     "home would evict": (hosted("near"), world({"a": CROWDED, "b": CROWDED}), STAYS),
     "its node has failed": (hosted("far", DEDICATED), world(far=FAILED), STAYS),
+    "no promotion abroad while the hosts at home start": (
+        hosted("far", DEDICATED),
+        world({"a": {"is_steady": False}, "b": {"is_steady": False}, "near": FULL}),
+        STAYS,
+    ),
+    "promotion abroad if the hosts at home are full": (
+        hosted("far", DEDICATED),
+        world({"a": FULL, "b": FULL, "near": FULL}),
+        (Reason.MODE, "far", "own"),
+    ),
     "its host is silent": (hosted("far"), world({"far": {"is_steady": False}}), STAYS),
     "flapping node": (hosted("a"), world(a=Standing.FLAPPING), (Reason.FLAPPING, "b", "host")),
     "flapping, and isolated": (
