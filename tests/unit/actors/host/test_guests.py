@@ -13,6 +13,7 @@ from raylite.actors.host.guests import HostedActorSupervisor
 from raylite.actors.service.assignments import AssignmentCheck
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.protocol import limits
+from raylite.protocol.config import DEFAULT_CONFIG
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.hosting import ActorNotHostedReply, GuestListPage, HostActorAssignments
 from raylite.protocol.quorum import Members
@@ -69,7 +70,8 @@ class Host:
 
     def __init__(self):
         self.started, self.tasks = [], []
-        self.environment = self.settings = self.query_responder = None
+        self.environment = self.query_responder = None
+        self.settings = SimpleNamespace(config=DEFAULT_CONFIG)
         self.guests = HostedActorSupervisor(
             self, SimpleNamespace(host=self, assignment_check=AssignmentCheck())
         )
