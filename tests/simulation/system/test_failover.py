@@ -274,7 +274,9 @@ def test_commands_reach_the_standby_until_a_new_registry_takes_over(is_beside_th
     used(use, **FIVE)
 
 
-def test_a_stalled_registry_or_a_dead_follower_moves_no_database():
+def test_a_stalled_registry_or_a_dead_follower_moves_no_database(monkeypatch):
+    monkeypatch.setattr("raylite.actors.host.sleeping.SLEEP_AFTER_SECONDS", 600.0)  # it compares the services
+
     async def use(system, driver):
         await fleet(system, driver)
         before = system.guests
