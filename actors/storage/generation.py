@@ -279,6 +279,8 @@ class DatabaseFileGeneration:
                     self.file_metadata, applied_position=applied, replay_target_position=None
                 )
             )
+        if keys is not None:  # the added ones may have returned rows that `keys` has dropped
+            self.directory.remove_added_idempotency_keys()
 
     def invalidate(self) -> None:
         """Mark the database file as unusable, so that its next owner starts with an empty file.

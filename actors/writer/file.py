@@ -406,7 +406,6 @@ class PrimaryDatabaseFile:
         if frames != copied:
             return self._wal_reader.used_wal_bytes
         self._generation.set_applied_position(committed, self._idempotency_keys)
-        self._generation.directory.remove_added_idempotency_keys()  # from a replica whose file this was
         self._wal_reader.reset_used_wal_bytes()
         return self._wal_reader.used_wal_bytes
 

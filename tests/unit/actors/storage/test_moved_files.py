@@ -58,6 +58,16 @@ def test_added_keys_are_merged_and_stay_readable_at_both_ends_of_a_checkpoint(lo
     assert (directory.path / "keys.added").stat().st_size < 300_000
 
 
+def test_added_keys_go_once_a_replay_or_checkpoint_saves_all_keys(lock):
+    directory = lock("primary")
+    generation = DatabaseFileGeneration.create_empty(directory, DATABASE, "")
+    add(directory, 0, 1)
+    generation.set_applied_position(at(1))
+    assert (directory.path / "keys.added").exists()
+    generation.set_applied_position(at(2), IdempotencyKeys(2))
+    assert not (directory.path / "keys.added").exists()
+
+
 def test_keys_before_a_gap_count_as_forgotten(lock):
     directory = lock("replica")
     add(directory, 0, 2)
