@@ -90,12 +90,9 @@ class Hibernator:
     async def hibernate_if_idle(self, entry: DatabaseEntry) -> bool:
         """Hibernate a database if it has been idle for long enough. Return whether it hibernated."""
         # With a short idle time, no primary would run long enough to compact its followers' logs.
-        return await self.hibernate(
-            entry,
-            self._idle_limit(entry),
-            compacts=self.hibernate_after_seconds
-            < self._upload_seconds + 2 * limits.LOG_COMPACTION_DELAY_SECONDS,
-        )
+        seconds = self._idle_limit(entry)
+        compacts = seconds < self._upload_seconds + 2 * limits.LOG_COMPACTION_DELAY_SECONDS
+        return await self.hibernate(entry, seconds, compacts=compacts)
 
     async def hibernate(
         self, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool, is_evicted: bool = False
