@@ -256,7 +256,10 @@ def _may_soon_leave(unit: Unit, world: World) -> bool:
     if (here := world.nodes.get(world.node_of(unit.process))) is None:
         return False
     home = {node.id for node in world.nodes_up_to(Standing.FAILED) if node.region == unit.region}
-    with_host = {world.node_of(name) for name, one in world.hosts.items() if one.is_steady}
+    group = HostGroup(unit.region, unit.allowed_regions)
+    with_host = {
+        world.node_of(name) for name, one in world.hosts.items() if one.is_steady and one.group == group
+    }
     is_ready = any(world.standings[node] is Standing.SETTLED for node in home & with_host)
     if here.region != unit.region and home and not is_ready:
         return True  # Ray still lists the nodes, so they may soon work and have a host

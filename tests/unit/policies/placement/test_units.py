@@ -69,6 +69,11 @@ CASES = {
         world({"a": {"is_steady": False}, "b": {"is_steady": False}, "near": FULL}),
         STAYS,
     ),
+    "no promotion abroad while home has only the hosts of another rule": (
+        hosted("far", DEDICATED),
+        world({node: {"group": HostGroup("enam", ("enam",))} for node in "ab"} | {"near": FULL}),
+        STAYS,
+    ),
     "promotion abroad if the hosts at home are full": (
         hosted("far", DEDICATED),
         world({"a": FULL, "b": FULL, "near": FULL}),
