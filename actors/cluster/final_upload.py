@@ -260,11 +260,11 @@ async def _upload_every_primary(
             del failures[actor]
 
     async def upload_guests(process: str, names: dict[str, str]) -> None:
-        """A host answers for its sleepers in batches, because a call for each would outlast `seconds`."""
+        """A host answers for its dormant primaries in batches, because a call for each would outlast `seconds`."""
         host, left = make_actor_proxy(Host, call, process, seconds), iter([*names.items()])
         with contextlib.suppress(Error):  # the single calls report it
             while is_host(process) and (batch := dict(islice(left, GUESTS_PER_MESSAGE))):
-                for database_id in await host.find_sleepers(batch, quiesces):
+                for database_id in await host.find_uploaded(batch, quiesces):
                     done.add(database_id)
                     del failures[primary_actor_name(names.pop(database_id))]
         await for_each_primary(call, {process: names}, upload, seconds)

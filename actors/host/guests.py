@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import dataclasses
 from collections import OrderedDict
-from collections.abc import Awaitable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -24,8 +24,7 @@ from raylite.actors.host.sleeping import SleepScheduler
 from raylite.actors.host.unopened import (
     UploadCheck,
     fence_predecessors,
-    find_uploaded,
-    read_uploaded_position,
+    read_uploaded_positions,
 )
 from raylite.actors.hosting import SharedProcessResources
 from raylite.actors.primary.primary import Primary
@@ -47,7 +46,7 @@ from raylite.protocol.hosting import (
     registry_epoch_from_version,
 )
 from raylite.protocol.query import Query
-from raylite.protocol.system import PrimaryConfig
+from raylite.protocol.system import PrimaryConfig, primary_actor_name
 from raylite.runtime.platform import log, machine
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.stream.codec import WireMessage
@@ -209,7 +208,7 @@ class HostedActorSupervisor:
             await self._wait_until_started(guest, limits.ACTOR_CALL_TIMEOUT_SECONDS)
         if (guest := self._assigned_guests.get(name)) is None:
             return ActorNotHostedReply()
-        sleeper = self.find_sleeper(name) if method in SleeperCalls.METHODS else None
+        sleeper = self._find_sleeper(name) if method in SleeperCalls.METHODS else None
         if sleeper and (answer := getattr(sleeper, method)(*arguments)) is not NotImplemented:
             return answer
         guest.call_count += 1
@@ -231,7 +230,7 @@ class HostedActorSupervisor:
         finally:
             guest.call_count -= 1
 
-    def find_sleeper(self, name: str) -> SleeperCalls | None:
+    def _find_sleeper(self, name: str) -> SleeperCalls | None:
         """Return what answers for the named primary, if it sleeps."""
         guest = self._assigned_guests.get(name)
         if guest is None or guest.state is not HostedActorState.ASLEEP:
@@ -249,42 +248,70 @@ class HostedActorSupervisor:
         match method, arguments:
             case "set_limits", (config.database_id, VersionedLimits() as new):
                 guest.config = _newest_config(config, msgspec.structs.replace(config, limits=new))
-                if await self._fence_predecessors(guest):
+                if await self._fence_predecessors([guest]):
                     return None
-            case "flush_to_cold_storage", () if await self._is_uploaded(guest):
+            case "flush_to_cold_storage", () if await self._prove_uploaded([guest]):
                 return None
             case "upload_commit_position", (config.database_id,) if self._host_actor.settings.cold:
-                if await self._fence_predecessors(guest):
-                    return await read_uploaded_position(self._host_actor, config) or NotImplemented
+                fenced = await self._fence_predecessors([guest])
+                return (await read_uploaded_positions(self._host_actor, fenced)).get(guest, NotImplemented)
             case "quiesce", (config.database_id, float() | int() as idle_seconds, _):
-                is_proven = not idle_seconds and boottime() - guest.uploaded_at < _UPLOAD_PROOF_SECONDS
+                is_proven = not idle_seconds and _has_recent_proof(guest)
                 if (
                     boottime() - guest.assigned_at >= idle_seconds
-                    and (is_proven or await self._is_uploaded(guest))
-                    and self._is_dormant(guest)
-                    and guest.state is HostedActorState.UNOPENED
+                    and (is_proven or await self._prove_uploaded([guest]))
+                    and self._quiesce_unopened(guest, rejects_requests=bool(idle_seconds))
                 ):
-                    self._accept_connections(guest)
-                    guest.quiesce(self._on_guest_ended, rejects_requests=bool(idle_seconds))
                     return config.members
                 if idle_seconds:  # a hibernation can wait
                     return None
         return NotImplemented
 
-    async def _fence_predecessors(self, guest: HostedActor) -> bool:
-        return await fence_predecessors(self._host_actor, guest, self.assignment_check)
+    async def find_uploaded(self, names: Mapping[str, str], quiesces: bool) -> list[str]:
+        """Return the ids of those of the databases, named by id, that sleep here, or are unopened and uploaded.
 
-    async def _is_uploaded(self, guest: HostedActor) -> bool:
-        """Return whether no earlier primary can write any more, and cold storage, if it is on, has every write."""
-        assert isinstance(guest.config, PrimaryConfig), "only a primary uploads"
-        if not await self._fence_predecessors(guest):
+        With `quiesces`, their primaries never run again.
+        """
+        guests = [
+            guest
+            for database_id, name in names.items()
+            if (guest := self._assigned_guests.get(primary_actor_name(name)))
+            and guest.config.database_id == database_id
+        ]
+        unopened = [one for one in guests if one.state is HostedActorState.UNOPENED]
+        proven = {one for one in unopened if quiesces and _has_recent_proof(one)}
+        proven |= await self._prove_uploaded([one for one in unopened if one not in proven])
+        found = []
+        for guest in guests:
+            if guest.state is HostedActorState.ASLEEP:
+                if quiesces:
+                    guest.quiesce(self._on_guest_ended, rejects_requests=False)
+            elif guest not in proven or (
+                quiesces and not self._quiesce_unopened(guest, rejects_requests=False)
+            ):
+                continue
+            found.append(guest.config.database_id)
+        return found
+
+    def _quiesce_unopened(self, guest: HostedActor, *, rejects_requests: bool) -> bool:
+        if guest.state is not HostedActorState.UNOPENED or not self._is_dormant(guest):
             return False
-        if self._host_actor.settings.cold and not await read_uploaded_position(
-            self._host_actor, guest.config
-        ):
-            return False
-        guest.uploaded_at = boottime()
+        self._accept_connections(guest)
+        guest.quiesce(self._on_guest_ended, rejects_requests=rejects_requests)
         return True
+
+    async def _fence_predecessors(self, guests: Sequence[HostedActor]) -> list[HostedActor]:
+        fenced = await fence_predecessors(self._host_actor, guests, self.assignment_check)
+        return [one for one in guests if one in fenced]
+
+    async def _prove_uploaded(self, guests: Sequence[HostedActor]) -> set[HostedActor]:
+        """Return those whose earlier primaries cannot write, and whose writes cold storage has, if it is on."""
+        proven = await self._fence_predecessors(guests)
+        if self._host_actor.settings.cold:
+            proven = [*await read_uploaded_positions(self._host_actor, proven)]
+        for guest in proven:
+            guest.uploaded_at = boottime()
+        return {*proven}
 
     async def repair_sleeper(self, name: str) -> None:
         """Have a primary that went to sleep while a follower was away send it what it lacks, if there is room."""
@@ -351,7 +378,7 @@ class HostedActorSupervisor:
         The file of any other unopened primary may hold writes that the followers have lost.
         """
         unopened = [self.unopened[name] for name in names if name in self.unopened]
-        uploaded = await find_uploaded(self._host_actor, unopened)
+        uploaded = await read_uploaded_positions(self._host_actor, unopened)
         released = [
             name
             for name in names
@@ -623,6 +650,10 @@ class HostedActorSupervisor:
         self.fence()
         if self._stop_tasks:
             await asyncio.wait(self._stop_tasks, timeout=limits.DATABASE_CLOSE_TIMEOUT_SECONDS)
+
+
+def _has_recent_proof(guest: HostedActor) -> bool:
+    return boottime() - guest.uploaded_at < _UPLOAD_PROOF_SECONDS
 
 
 def _only_reads(payload: WireMessage) -> bool:

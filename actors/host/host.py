@@ -32,7 +32,7 @@ from raylite.protocol.hosting import (
     ProcessReport,
 )
 from raylite.protocol.status import ActorStatus, QueryInFlight
-from raylite.protocol.system import PrimaryConfig, Settings, primary_actor_name
+from raylite.protocol.system import PrimaryConfig, Settings
 from raylite.runtime.platform import machine, threads
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.ports.cluster import ActorEnvironment
@@ -224,19 +224,9 @@ class Host(DatabaseProcess):
         """
         return await flush_primaries_to_cold_storage(self._running_primaries())
 
-    async def find_sleepers(self, names: Mapping[str, str], quiesces: bool) -> list[str]:
-        """Return the ids of those of the databases, named by id, that sleep here and so are uploaded.
-
-        With `quiesces`, they never resume.
-        """
-        found = []
-        for database_id, name in names.items():
-            sleeper = self.guest_supervisor.find_sleeper(primary_actor_name(name))
-            if sleeper and sleeper.database_id == database_id:
-                found.append(database_id)
-                if quiesces:
-                    sleeper.quiesce(database_id, 0.0, False)
-        return found
+    async def find_uploaded(self, names: Mapping[str, str], quiesces: bool) -> list[str]:
+        """Answer the final upload for dormant primaries. See `HostedActorSupervisor.find_uploaded`."""
+        return await self.guest_supervisor.find_uploaded(names, quiesces)
 
     async def describe(self) -> dict[str, object]:
         return {

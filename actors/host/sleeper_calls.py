@@ -24,14 +24,14 @@ class SleeperCalls:
         self._guest = guest
         self._record = record
         self._end = end
-        self.database_id = record.config.database_id
 
     def flush_to_cold_storage(self) -> None:
         """Do nothing, because a primary uploads its log before it sleeps."""
 
     def set_limits(self, database_id: str, new: VersionedLimits) -> object:
         """Return `NotImplemented` unless the primary has these limits already."""
-        is_known = database_id == self.database_id and new.version <= self._record.config.limits.version
+        config = self._record.config
+        is_known = database_id == config.database_id and new.version <= config.limits.version
         return None if is_known else NotImplemented
 
     def quiesce(self, database_id: str, idle_seconds: float, _compacts: bool) -> Members | None:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Final
+from collections.abc import Callable, Collection, Mapping
+from operator import attrgetter
+from typing import Any, Final
 
 from raylite.actors.host.guest import HostedActor, HostedActorState
 from raylite.actors.primary.warm_file import ask_until
@@ -18,18 +19,16 @@ from raylite.actors.service.service import ActorService
 from raylite.protocol import limits
 from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.errors import Error
-from raylite.protocol.quorum import Member, is_quorum
+from raylite.protocol.quorum import Member, Members, is_quorum
 from raylite.protocol.replication import messages as m
 from raylite.protocol.system import PrimaryConfig
 from raylite.runtime.platform.tasks import wait_for_event
+from raylite.runtime.stream.codec import WireMessage
 
 UPLOAD_CHECK_SECONDS: Final = 30.0
 """Interval at which a host with unopened primaries asks for uncompacted logs. A replaced primary can still write."""
 _MIN_UPLOAD_CHECK_SECONDS: Final = 1.0
 """Pause before such a check. The tenants that are in use open meanwhile, and one check covers many assignments."""
-_UPLOAD_SEARCH_SECONDS: Final = limits.ACTOR_CALL_TIMEOUT_SECONDS / 2
-"""Time in which a host looks for the uploaded primaries of a batch. The others move singly."""
-_MAX_CONCURRENT_UPLOAD_PROOFS: Final = 16
 
 
 class UploadCheck:
@@ -73,102 +72,109 @@ class UploadCheck:
                     self._open_later(guests[database_id])
 
 
-async def fence_predecessors(host: ActorService, guest: HostedActor, assignments: AssignmentCheck) -> bool:
-    """Have a quorum promise a new epoch, as a takeover does, and return whether no earlier primary can serve now.
+async def fence_predecessors(
+    host: ActorService, guests: Collection[HostedActor], assignments: AssignmentCheck
+) -> set[HostedActor]:
+    """Have quorums promise new epochs, as a takeover does. Return the guests whose predecessors cannot serve now.
 
     The epoch gets no entry, so this needs no file. A later call only checks that no primary has taken over since.
     """
-    async with guest.fencing_lock:
-        config = guest.config
-        assert isinstance(config, PrimaryConfig), "a replica starts with its assignment"
-        statuses = await _read_statuses(host, config, lambda _: True)
-        if not statuses:
-            return False
-        highest = max(one.promised_epoch for one in statuses)
-        if highest == guest.promised_epoch:
-            return True
+    async with contextlib.AsyncExitStack() as locks:
+        for guest in sorted(guests, key=attrgetter("name")):  # two batches can overlap
+            await locks.enter_async_context(guest.fencing_lock)
+        statuses = await _read_statuses(host, guests, lambda _: True)
+        highest = {guest: max(one.promised_epoch for one in found) for guest, found in statuses.items()}
+        fenced = {guest for guest, epoch in highest.items() if epoch == guest.promised_epoch}
         # The epoch is chosen before the confirmation, so a primary that is assigned later has no lower epoch.
-        confirmed = await assignments.confirm(guest.name)
-        if (
-            not (confirmed and confirmed.database_id == config.database_id)
-            or guest.state is not HostedActorState.UNOPENED
-            or not await _request_promises(host, config, highest + 1)
-        ):
-            return False
-        guest.promised_epoch = highest + 1
-        return True
-
-
-async def _request_promises(host: ActorService, config: PrimaryConfig, epoch: int) -> bool:
-    members = config.members
-
-    def has_quorum(replies: Mapping[str, object]) -> bool:
-        promised = [
-            member
-            for member in members.all_members
-            if isinstance(reply := replies.get(member.follower), m.EpochPromiseReply)
-            and reply.members == members
+        epochs = {guest: epoch + 1 for guest, epoch in highest.items() if guest not in fenced}
+        answers = await asyncio.gather(*(assignments.confirm(guest.name) for guest in epochs))
+        confirmed = [
+            guest
+            for guest, config in zip(epochs, answers, strict=True)
+            if config
+            and config.database_id == guest.config.database_id
+            and guest.state is HostedActorState.UNOPENED
         ]
-        return is_quorum(members, promised)
-
-    # The host's name is the id of no directory, so each follower waits for the predecessor's lease.
-    requests = {
-        one.follower: m.EpochPromiseRequest(config.database_id, one.incarnation, 1, epoch, host.name)
-        for one in members.all_members
-    }
-    return has_quorum(
-        await ask_until(
-            has_quorum, requests, host.request_over_new_connection, limits.ACTOR_CALL_TIMEOUT_SECONDS
+        promises = await _collect_quorums(
+            host,
+            confirmed,
+            # The host's name is the id of no directory, so each follower waits for the predecessor's lease.
+            lambda guest, member: m.EpochPromiseRequest(
+                guest.config.database_id, member.incarnation, 1, epochs[guest], host.name
+            ),
+            lambda members, _, reply: isinstance(reply, m.EpochPromiseReply) and reply.members == members,
+            limits.ACTOR_CALL_TIMEOUT_SECONDS,
         )
-    )
+        for guest in promises:
+            guest.promised_epoch = epochs[guest]
+        return fenced.union(promises)
 
 
-async def find_uploaded(host: ActorService, guests: Iterable[HostedActor]) -> set[HostedActor]:
-    """Return the unopened primaries for which the followers prove in time that cold storage has every write."""
-    uploaded: set[HostedActor] = set()
-    queue = iter(guests if host.settings.cold else ())
-
-    async def work() -> None:
-        for guest in queue:
-            assert isinstance(guest.config, PrimaryConfig), "a replica starts with its assignment"
-            if await read_uploaded_position(host, guest.config):
-                uploaded.add(guest)
-
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_UPLOAD_SEARCH_SECONDS):
-            await asyncio.gather(*(work() for _ in range(_MAX_CONCURRENT_UPLOAD_PROOFS)))
-    return uploaded
-
-
-async def read_uploaded_position(host: ActorService, config: PrimaryConfig) -> Bookmark | None:
-    """Return a position in cold storage that covers every acknowledged write, or None if only a takeover can tell.
+async def read_uploaded_positions(
+    host: ActorService, guests: Collection[HostedActor]
+) -> dict[HostedActor, Bookmark]:
+    """Return positions in cold storage that cover every acknowledged write. For other guests, only a takeover can tell.
 
     The proof is a quorum of compacted logs. Unless it is fenced, an earlier primary can write afterwards.
     """
-    statuses = await _read_statuses(host, config, lambda status: status.is_compacted)
-    return max((one.last_entry_position for one in statuses), default=None)
+    statuses = await _read_statuses(host, guests if host.settings.cold else (), attrgetter("is_compacted"))
+    return {guest: max(one.last_entry_position for one in found) for guest, found in statuses.items()}
 
 
 async def _read_statuses(
-    host: ActorService, config: PrimaryConfig, counts: Callable[[m.LogStatusReply], bool]
-) -> list[m.LogStatusReply]:
-    """Return the statuses that count if they are a quorum, and otherwise none.
-
-    They must name the expected members, because a later membership could have another quorum.
-    """
-    members = config.members
-
-    def find_quorum(replies: Mapping[str, object]) -> list[m.LogStatusReply]:
-        statuses: dict[Member, m.LogStatusReply] = {
-            member: reply
-            for member in members.all_members
-            if isinstance(reply := replies.get(member.follower), m.LogStatusReply)
+    host: ActorService, guests: Collection[HostedActor], counts: Callable[[m.LogStatusReply], bool]
+) -> dict[HostedActor, list[m.LogStatusReply]]:
+    """The statuses must name the expected members, because a later membership could have another quorum."""
+    return await _collect_quorums(
+        host,
+        guests,
+        lambda guest, _: m.LogStatusRequest(guest.config.database_id),
+        lambda members, member, reply: (
+            isinstance(reply, m.LogStatusReply)
             and (reply.incarnation, reply.members) == (member.incarnation, members)
             and counts(reply)
-        }
-        return [*statuses.values()] if is_quorum(members, statuses) else []
-
-    requests = {one.follower: m.LogStatusRequest(config.database_id) for one in members.all_members}
-    return find_quorum(
-        await ask_until(lambda some: bool(find_quorum(some)), requests, host.request_over_new_connection)
+        ),
+        limits.LOG_READ_TIMEOUT_SECONDS,
     )
+
+
+async def _collect_quorums(
+    host: ActorService,
+    guests: Collection[HostedActor],
+    make_request: Callable[[HostedActor, Member], WireMessage],
+    counts: Callable[[Members, Member, object], bool],
+    seconds: float,
+) -> dict[HostedActor, list[Any]]:
+    """Ask the members of each guest, and return the replies that count for those guests for which they are a quorum.
+
+    All requests to one follower share a connection, because a stop asks about every guest.
+    """
+    memberships: dict[HostedActor, Members] = {}
+    requests: dict[str, dict[HostedActor, WireMessage]] = {}
+    for guest in guests:
+        assert isinstance(guest.config, PrimaryConfig), "a replica starts with its assignment"
+        memberships[guest] = guest.config.members
+        for member in guest.config.members.all_members:
+            requests.setdefault(member.follower, {})[guest] = make_request(guest, member)
+
+    async def ask(follower: str, batch: dict[HostedActor, WireMessage]) -> dict[HostedActor, object]:
+        connection = await host.dial(follower)
+        try:
+            calls = (connection.call(one, seconds) for one in batch.values())
+            return dict(zip(batch, await asyncio.gather(*calls, return_exceptions=True), strict=True))
+        finally:
+            connection.close()
+
+    def find_quorum(guest: HostedActor, replies: Mapping[str, Mapping[HostedActor, object]]) -> list[Any]:
+        members = memberships[guest]
+        found = {
+            member: reply
+            for member in members.all_members
+            if counts(members, member, reply := replies.get(member.follower, {}).get(guest))
+        }
+        return [*found.values()] if is_quorum(members, found) else []
+
+    replies = await ask_until(
+        lambda some: all(find_quorum(one, some) for one in guests), requests, ask, seconds
+    )
+    return {guest: found for guest in guests if (found := find_quorum(guest, replies))}

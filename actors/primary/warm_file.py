@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from raylite.actors.primary.replay import DetachedLogReplayer, recover_database_file
 from raylite.actors.service.service import ActorService
@@ -32,6 +32,8 @@ _COMMIT_WAIT_SECONDS: Final = 1.0
 _COMMIT_POLL_SECONDS: Final = 0.1
 _FAILURE: Final = "cannot update the catalogue's file"
 
+RequestT = TypeVar("RequestT")
+ReplyT = TypeVar("ReplyT")
 AskFollower = Callable[[str, WireMessage], Awaitable[object]]
 """Sends a request to the named follower, and returns the decoded reply or raises an `Error`."""
 
@@ -150,13 +152,13 @@ async def _read_log(
 
 
 async def ask_until(
-    is_enough: Callable[[Mapping[str, object]], bool],
-    requests: Mapping[str, WireMessage],
-    ask: AskFollower,
+    is_enough: Callable[[Mapping[str, ReplyT]], bool],
+    requests: Mapping[str, RequestT],
+    ask: Callable[[str, RequestT], Awaitable[ReplyT]],
     seconds: float = limits.LOG_READ_TIMEOUT_SECONDS,
-) -> dict[str, object]:
+) -> dict[str, ReplyT]:
     """Send the requests at once. Return the replies by follower when they are enough, or no more arrive in time."""
-    replies: dict[str, object] = {}
+    replies: dict[str, ReplyT] = {}
 
     async def send(follower: str) -> None:
         with suppress(Error, TimeoutError):

@@ -304,6 +304,19 @@ def final_upload(fleet, *, closing):
     )
 
 
+@slow
+def test_stop_proves_the_uploads_of_unopened_tenants_in_batches(opens):
+    async def case(fleet):
+        await fleet.restart_hosts()
+        opens.clear()
+        counts = count_registry_work(fleet.system)
+        assert (await final_upload(fleet, closing=True)).outcome is UploadOutcome.COMPLETE
+        assert not opens
+        assert counts["calls"] <= 6  # a confirmation for each host, and no call for a tenant
+
+    run(case, 20)
+
+
 async def lose_host_before_the_upload(fleet):
     """Return the sequence number of a write that only the followers have."""
     archived = fleet.archived_sequence("fleet-0")
@@ -374,11 +387,11 @@ def test_unopened_does_not_mean_uploaded(case, monkeypatch):
 @pytest.mark.parametrize("case", [upload_at_the_stop, upload_for_a_backup])
 @slow
 def test_host_that_trusts_an_unopened_tenant_is_detected(case, monkeypatch):
-    async def trust(_host, config):
-        return empty_log_bookmark(config.database_id)
+    async def trust(_host, candidates):
+        return {one: empty_log_bookmark(one.config.database_id) for one in candidates}
 
     monkeypatch.setattr(unopened.UploadCheck, "run", never)
-    monkeypatch.setattr(guests, "read_uploaded_position", trust)
+    monkeypatch.setattr(guests, "read_uploaded_positions", trust)
     with pytest.raises(CheckFailed, match="uploaded"):
         run(case, 2)
 
@@ -465,7 +478,7 @@ def test_planned_batch_leaves_an_unopened_tenant_that_is_not_uploaded(monkeypatc
 
     monkeypatch.setattr(unopened.UploadCheck, "run", never)
     run(case, 1)
-    monkeypatch.setattr(guests, "find_uploaded", trust)
+    monkeypatch.setattr(guests, "read_uploaded_positions", trust)
     with pytest.raises(CheckFailed, match="stays"):
         run(case, 1)
 
@@ -600,8 +613,8 @@ def test_unopened_tenant_fences_its_old_primary_before_it_answers(step, options,
         await step(tenant)
         assert opens[tenant.name] == before
 
-    async def trust(*_):
-        return True
+    async def trust(_host, candidates, _assignments):
+        return {*candidates}
 
     strand(without_opening, **options)
     monkeypatch.setattr(guests, "fence_predecessors", trust)

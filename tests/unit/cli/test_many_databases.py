@@ -85,7 +85,7 @@ class Cluster:
     def list_awake_primaries(self, _):
         return primaries_by_process(one for one in self.entries if not one.is_hibernating)
 
-    def find_sleepers(self, _, names, quiesces):
+    def find_uploaded(self, _, names, quiesces):
         return [one for one in names if one in self.sleepers]
 
     def policy_and_failure(self, _):

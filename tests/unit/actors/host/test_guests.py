@@ -271,7 +271,7 @@ def test_only_uploaded_primaries_that_nobody_uses_are_released(in_host, monkeypa
     async def find_uploaded(_host, unopened):
         return {one for one in unopened if one.name != "primary:e"}
 
-    monkeypatch.setattr(guests, "find_uploaded", find_uploaded)
+    monkeypatch.setattr(guests, "read_uploaded_positions", find_uploaded)
 
     async def case(host):
         await host.assign(1, "abce", complete=True)

@@ -6,7 +6,8 @@ import msgspec
 import pytest
 from tests.support.virtual_loop import run
 
-from raylite.actors.host.unopened import read_uploaded_position
+from raylite.actors.host.guest import HostedActor
+from raylite.actors.host.unopened import read_uploaded_positions
 from raylite.protocol.bookmark import empty_log_bookmark
 from raylite.protocol.errors import Unreachable
 from raylite.protocol.quorum import Member, Members
@@ -31,10 +32,15 @@ COMPACTED = m.LogStatusReply("shop", "first", 1, OLD, OLD, MEMBERS, 0.0, is_comp
 def test_only_a_quorum_of_compacted_logs_proves_an_upload(third, expected):
     replies = {"a": COMPACTED, "b": COMPACTED, "c": msgspec.structs.replace(COMPACTED, **third)}
 
-    async def ask(follower, _request):
+    async def dial(follower):
+        async def call(request, _seconds):
+            return replies[follower] if request.database_id == "shop" else COMPACTED
+
         if follower not in replies:
             raise Unreachable(follower, "it is down")
-        return replies[follower]
+        return SimpleNamespace(call=call, close=lambda: None)
 
-    host = SimpleNamespace(request_over_new_connection=ask)
-    assert run(read_uploaded_position(host, PrimaryConfig("shop", "shop", MEMBERS, "enam", ""))) == expected
+    host = SimpleNamespace(dial=dial, settings=SimpleNamespace(cold="cold"))
+    guests = [HostedActor(PrimaryConfig(name, name, MEMBERS, "enam", ""), 1) for name in ("shop", "stock")]
+    found = run(read_uploaded_positions(host, guests))
+    assert [*map(found.get, guests)] == [expected, OLD]
