@@ -59,6 +59,8 @@ UPLOAD_SUBPROCESS_TIMEOUT_SECONDS: Final = (
     + 3 * limits.ACTOR_CALL_TIMEOUT_SECONDS
 )
 _MAX_FAILURES_IN_REPORT: Final = 5
+_MAX_BATCH_PASSES: Final = 3
+"""How often a host is asked about many remaining primaries, before each gets a call of its own."""
 
 
 class UploadOutcome(Enum):
@@ -261,12 +263,16 @@ async def _upload_every_primary(
 
     async def upload_guests(process: str, names: dict[str, str]) -> None:
         """A host answers for its dormant primaries in batches, because a call for each would outlast `seconds`."""
-        host, left = make_actor_proxy(Host, call, process, seconds), iter([*names.items()])
-        with contextlib.suppress(Error):  # the single calls report it
-            while is_host(process) and (batch := dict(islice(left, GUESTS_PER_MESSAGE))):
-                for database_id in await host.find_uploaded(batch, quiesces):
-                    done.add(database_id)
-                    del failures[primary_actor_name(names.pop(database_id))]
+        host = make_actor_proxy(Host, call, process, seconds)
+        for _ in range(_MAX_BATCH_PASSES if is_host(process) else 0):
+            left = iter([*names.items()])
+            while batch := dict(islice(left, GUESTS_PER_MESSAGE)):
+                with contextlib.suppress(Error):  # the single calls report it
+                    for database_id in await host.find_uploaded(batch, quiesces):
+                        done.add(database_id)
+                        del failures[primary_actor_name(names.pop(database_id))]
+            if len(names) < GUESTS_PER_MESSAGE // 2:
+                break
         await for_each_primary(call, {process: names}, upload, seconds)
 
     try:

@@ -270,7 +270,7 @@ class HostedActorSupervisor:
     async def find_uploaded(self, names: Mapping[str, str], quiesces: bool) -> list[str]:
         """Return the ids of those of the databases, named by id, that sleep here, or are unopened and uploaded.
 
-        With `quiesces`, their primaries never run again.
+        With `quiesces`, their primaries never run again. That round must be short, so it uses only earlier proofs.
         """
         guests = [
             guest
@@ -279,8 +279,7 @@ class HostedActorSupervisor:
             and guest.config.database_id == database_id
         ]
         unopened = [one for one in guests if one.state is HostedActorState.UNOPENED]
-        proven = {one for one in unopened if quiesces and _has_recent_proof(one)}
-        proven |= await self._prove_uploaded([one for one in unopened if one not in proven])
+        proven = {*filter(_has_recent_proof, unopened)} if quiesces else await self._prove_uploaded(unopened)
         found = []
         for guest in guests:
             if guest.state is HostedActorState.ASLEEP:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from operator import attrgetter
 from typing import Any, Final
 
@@ -157,15 +157,22 @@ async def _collect_quorums(
         for member in guest.config.members.all_members:
             requests.setdefault(member.follower, {})[guest] = make_request(guest, member)
 
-    async def ask(follower: str, batch: dict[HostedActor, WireMessage]) -> dict[HostedActor, object]:
+    replies: dict[str, dict[HostedActor, object]] = {}
+
+    async def ask(follower: str, batch: dict[HostedActor, WireMessage]) -> None:
         connection = await host.dial(follower)
+        futures = {guest: connection.start_request(one) for guest, one in batch.items()}
         try:
-            calls = (connection.call(one, seconds) for one in batch.values())
-            return dict(zip(batch, await asyncio.gather(*calls, return_exceptions=True), strict=True))
-        finally:
+            await asyncio.wait(futures.values())
+        finally:  # a late reply must not void the others
+            replies[follower] = {
+                guest: one.result() for guest, one in futures.items() if one.done() and not one.exception()
+            }
+            for one in futures.values():
+                one.cancel()
             connection.close()
 
-    def find_quorum(guest: HostedActor, replies: Mapping[str, Mapping[HostedActor, object]]) -> list[Any]:
+    def find_quorum(guest: HostedActor) -> list[Any]:
         members = memberships[guest]
         found = {
             member: reply
@@ -174,7 +181,5 @@ async def _collect_quorums(
         }
         return [*found.values()] if is_quorum(members, found) else []
 
-    replies = await ask_until(
-        lambda some: all(find_quorum(one, some) for one in guests), requests, ask, seconds
-    )
-    return {guest: found for guest in guests if (found := find_quorum(guest, replies))}
+    await ask_until(lambda _: all(map(find_quorum, guests)), requests, ask, seconds)
+    return {guest: found for guest in guests if (found := find_quorum(guest))}

@@ -305,15 +305,24 @@ def final_upload(fleet, *, closing):
 
 
 @slow
-def test_stop_proves_the_uploads_of_unopened_tenants_in_batches(opens):
+def test_stop_proves_the_uploads_of_unopened_tenants_in_batches(opens, monkeypatch):
+    batches, find_uploaded = [], guests.HostedActorSupervisor.find_uploaded
+
+    async def failing_at_first(self, names, quiesces):
+        batches.append(names)
+        if len(batches) == 1:
+            raise Unreachable("the host", "it is busy")
+        return await find_uploaded(self, names, quiesces)
+
     async def case(fleet):
         await fleet.restart_hosts()
         opens.clear()
-        counts = count_registry_work(fleet.system)
+        monkeypatch.setattr(guests.HostedActorSupervisor, "find_uploaded", failing_at_first)
+        monkeypatch.setattr(guests.HostedActorSupervisor, "_call_unopened", None)  # no call for one tenant
         assert (await final_upload(fleet, closing=True)).outcome is UploadOutcome.COMPLETE
         assert not opens
-        assert counts["calls"] <= 6  # a confirmation for each host, and no call for a tenant
 
+    monkeypatch.setattr("raylite.actors.cluster.final_upload.GUESTS_PER_MESSAGE", 4)
     run(case, 20)
 
 

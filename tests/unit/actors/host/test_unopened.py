@@ -1,5 +1,6 @@
 """What proves that cold storage has the writes of a primary that has not opened."""
 
+import asyncio
 from types import SimpleNamespace
 
 import msgspec
@@ -33,14 +34,19 @@ def test_only_a_quorum_of_compacted_logs_proves_an_upload(third, expected):
     replies = {"a": COMPACTED, "b": COMPACTED, "c": msgspec.structs.replace(COMPACTED, **third)}
 
     async def dial(follower):
-        async def call(request, _seconds):
-            return replies[follower] if request.database_id == "shop" else COMPACTED
+        def start_request(request):
+            reply = asyncio.get_running_loop().create_future()
+            if request.database_id != "late":
+                reply.set_result(replies[follower] if request.database_id == "shop" else COMPACTED)
+            return reply
 
         if follower not in replies:
             raise Unreachable(follower, "it is down")
-        return SimpleNamespace(call=call, close=lambda: None)
+        return SimpleNamespace(start_request=start_request, close=lambda: None)
 
     host = SimpleNamespace(dial=dial, settings=SimpleNamespace(cold="cold"))
-    guests = [HostedActor(PrimaryConfig(name, name, MEMBERS, "enam", ""), 1) for name in ("shop", "stock")]
+    guests = [
+        HostedActor(PrimaryConfig(name, name, MEMBERS, "enam", ""), 1) for name in ("shop", "stock", "late")
+    ]
     found = run(read_uploaded_positions(host, guests))
-    assert [*map(found.get, guests)] == [expected, OLD]
+    assert [*map(found.get, guests)] == [expected, OLD, None]
