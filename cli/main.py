@@ -2,45 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import io
 import sys
-from typing import Final
+from collections import UserDict
+from pkgutil import resolve_name
+from typing import Any, Final
 
 import click
 
-from raylite.cli.commands.cold import cold
-from raylite.cli.commands.databases import (
-    create,
-    delete,
-    info,
-    list_databases_command,
-    placement,
-    rename,
-    undelete,
-)
-from raylite.cli.commands.execute import execute
 from raylite.cli.commands.help import Group
-from raylite.cli.commands.http import serve
-from raylite.cli.commands.lifecycle import demo, down, up, upgrade
-from raylite.cli.commands.limits import limits
-from raylite.cli.commands.location import durability, move
-from raylite.cli.commands.mcp import mcp
-from raylite.cli.commands.migrations import migrations
-from raylite.cli.commands.monitoring import cancel, insights, logs, prometheus, queries, status, top, ui
-from raylite.cli.commands.repair import (
-    drain,
-    rebalance,
-    recover,
-    replace_follower,
-    reset_routing,
-    resolve,
-)
-from raylite.cli.commands.shell import shell
-from raylite.cli.commands.tail import tail
-from raylite.cli.commands.time_travel import backup, fork, restore, time_travel, verify
-from raylite.cli.commands.tokens import token
-from raylite.cli.commands.transfer import export, import_file_command
-from raylite.cli.commands.usage import usage
 from raylite.cli.exit_status import EXIT_FAILED, EXIT_INVALID_REQUEST
 from raylite.cli.printing import output
 from raylite.cli.printing.escaping import escape_unencodable_characters
@@ -49,29 +20,59 @@ from raylite.protocol.errors.extras import has_server
 from raylite.protocol.versions import RELEASE
 
 COMMANDS_BY_HELP_HEADING: Final = {
-    "Start and stop": (up, down, upgrade, demo),
-    "Databases": (
-        create,
-        list_databases_command,
-        info,
-        shell,
-        execute,
-        tail,
-        migrations,
-        limits,
-        placement,
-        durability,
-        move,
-        rename,
-        delete,
-        undelete,
-    ),
-    "Import and export": (import_file_command, export),
-    "Time travel and backups": (time_travel, fork, backup, restore, verify, cold),
-    "Monitoring": (status, top, ui, logs, queries, cancel, insights, usage, prometheus),
-    "Repair": (recover, resolve, replace_follower, rebalance, drain, reset_routing),
-    "HTTP API and agents": (serve, token, mcp),
+    "Start and stop": {
+        "up": "lifecycle:up",
+        "down": "lifecycle:down",
+        "upgrade": "lifecycle:upgrade",
+        "demo": "lifecycle:demo",
+    },
+    "Databases": {
+        "create": "databases:create",
+        "list": "databases:list_databases_command",
+        "info": "databases:info",
+        "shell": "shell:shell",
+        "execute": "execute:execute",
+        "tail": "tail:tail",
+        "migrations": "migrations:migrations",
+        "limits": "limits:limits",
+        "placement": "databases:placement",
+        "durability": "location:durability",
+        "move": "location:move",
+        "rename": "databases:rename",
+        "delete": "databases:delete",
+        "undelete": "databases:undelete",
+    },
+    "Import and export": {"import": "transfer:import_file_command", "export": "transfer:export"},
+    "Time travel and backups": {
+        "time-travel": "time_travel:time_travel",
+        "fork": "time_travel:fork",
+        "backup": "time_travel:backup",
+        "restore": "time_travel:restore",
+        "verify": "time_travel:verify",
+        "cold": "cold:cold",
+    },
+    "Monitoring": {
+        "status": "monitoring:status",
+        "top": "monitoring:top",
+        "ui": "monitoring:ui",
+        "logs": "monitoring:logs",
+        "queries": "monitoring:queries",
+        "cancel": "monitoring:cancel",
+        "insights": "monitoring:insights",
+        "usage": "usage:usage",
+        "prometheus": "monitoring:prometheus",
+    },
+    "Repair": {
+        "recover": "repair:recover",
+        "resolve": "repair:resolve",
+        "replace-follower": "repair:replace_follower",
+        "rebalance": "repair:rebalance",
+        "drain": "repair:drain",
+        "reset-routing": "repair:reset_routing",
+    },
+    "HTTP API and agents": {"serve": "http:serve", "token": "tokens:token", "mcp": "mcp:mcp"},
 }
+"""Where each command is defined in the package `commands`. Only the command that runs is imported."""
 EXIT_STATUS_HELP: Final = {
     "0": "The command succeeded.",
     str(EXIT_FAILED): "The command failed, or a check found a problem. "
@@ -106,10 +107,28 @@ _COMMANDS_BY_SYNONYM: Final = {
     "version": "--version",
 }
 """What other tools call raylite's commands. A suggestion by spelling would offer `top` for `stop`."""
+_GC_THRESHOLD: Final = 100_000
+"""Most of a short command's objects belong to modules, and are never garbage."""
+
+
+class _LazyCommands(UserDict[str, Any]):
+    """Commands by name. A value in `data` is a command, or the place of its definition."""
+
+    def __getitem__(self, name: str) -> Any:
+        found = self.data[name]
+        return resolve_name(f"raylite.cli.commands.{found}") if isinstance(found, str) else found
 
 
 class RootCommandGroup(Group):
     """The top-level command, which turns raylite's errors into a line on standard error and an exit status."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Run a command as the process's program."""
+        gc.set_threshold(_GC_THRESHOLD)
+        try:
+            return super().__call__(*args, **kwargs)
+        finally:
+            gc.freeze()  # the interpreter would collect several times while it exits
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -135,7 +154,8 @@ class RootCommandGroup(Group):
 @click.group(
     cls=RootCommandGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
-    sections=COMMANDS_BY_HELP_HEADING,
+    commands=_LazyCommands(pair for one in COMMANDS_BY_HELP_HEADING.values() for pair in one.items()),
+    sections={heading: [*commands] for heading, commands in COMMANDS_BY_HELP_HEADING.items()},
     help_glossaries={"Exit status": EXIT_STATUS_HELP},
     examples=[
         "raylite up",

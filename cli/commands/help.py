@@ -91,21 +91,17 @@ class Group(Command, click.Group):
     """A group that lists its commands by task, with summaries that are never shortened.
 
     Args:
-        sections: The commands under each heading. Without sections, the commands are listed in the order of their
-            definition.
+        sections: The names of the commands under each heading. Without sections, the commands are listed in the
+            order of their definition.
     """
 
     command_class = Command
 
     def __init__(
-        self, *args: Any, sections: Mapping[str, Sequence[click.Command]] | None = None, **kwargs: Any
+        self, *args: Any, sections: Mapping[str, Sequence[str]] | None = None, **kwargs: Any
     ) -> None:
         super().__init__(*args, **kwargs)
-        self._command_names_by_heading: dict[str, list[str]] = {}
-        for heading, commands in (sections or {}).items():
-            self._command_names_by_heading[heading] = [str(command.name) for command in commands]
-            for command in commands:
-                self.add_command(command)
+        self._command_names_by_heading = sections
 
     @property
     def command_names_by_heading(self) -> Mapping[str, Sequence[str]]:

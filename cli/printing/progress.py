@@ -8,19 +8,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, redirect_stdout, suppress
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any, Final, Literal
 
 from rich import filesize
 from rich.console import Console, ConsoleDimensions
-from rich.progress import (
-    BarColumn,
-    DownloadColumn,
-    MofNCompleteColumn,
-    Progress,
-    SpinnerColumn,
-    TextColumn,
-    TimeElapsedColumn,
-)
 
 from raylite.cli.printing.escaping import escape_control_characters, escape_keeping_newlines
 from raylite.runtime.platform import machine
@@ -56,17 +47,44 @@ stderr_console: Final = _PlainTextConsole(stderr=True)
 
 
 @contextmanager
+def _progress_display(title: str, unit: Literal["", "bytes", "databases"]) -> Generator[Callable[..., None]]:
+    """Show a spinner, a bar unless `unit` is "", and the elapsed time. Yield a function that takes the step."""
+    if not stderr_console.is_terminal:
+        yield lambda _step, **_amounts: None
+        return
+    from rich import progress  # noqa: PLC0415 - a script does not wait for this import
+
+    columns_by_unit: dict[str, list[progress.ProgressColumn]] = {
+        "": [],
+        "bytes": [progress.BarColumn(), progress.DownloadColumn()],
+        "databases": [
+            progress.BarColumn(),
+            progress.MofNCompleteColumn(),
+            progress.TextColumn("databases{task.fields[size]}"),
+        ],
+    }
+    with progress.Progress(
+        progress.SpinnerColumn(),
+        progress.TextColumn("{task.description}", markup=False),
+        *columns_by_unit[unit],
+        progress.TimeElapsedColumn(),
+        console=stderr_console,
+        transient=True,
+    ) as display:
+        task = display.add_task(escape_control_characters(title), total=None, size="")
+        yield lambda step, **amounts: display.update(
+            task, description=escape_control_characters(f"{title}: {step}"), **amounts
+        )
+
+
+@contextmanager
 def show_progress_spinner(title: str) -> Generator[Callable[[str], None]]:
     """Show a spinner with `title` and the elapsed time while the `with` block runs.
 
     Yield a function that takes a description of the current step, and shows it after the title.
     """
-    columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn())
-    with Progress(
-        *columns, console=stderr_console, transient=True, disable=not stderr_console.is_terminal
-    ) as progress:
-        task = progress.add_task(escape_control_characters(title), total=None)
-        yield lambda step: progress.update(task, description=escape_control_characters(f"{title}: {step}"))
+    with _progress_display(title, "") as show:
+        yield show
 
 
 @contextmanager
@@ -75,23 +93,8 @@ def transfer_progress_bar(title: str) -> Generator[Callable[[Step], None]]:
 
     Yield a function that updates the bar from a `Step`, which has a name and the done and total amounts.
     """
-    columns = (
-        SpinnerColumn(),
-        TextColumn("{task.description}", markup=False),
-        BarColumn(),
-        DownloadColumn(),
-        TimeElapsedColumn(),
-    )
-    with Progress(
-        *columns, console=stderr_console, transient=True, disable=not stderr_console.is_terminal
-    ) as progress:
-        task = progress.add_task(escape_control_characters(title), total=None)
-
-        def report_progress(step: Step) -> None:
-            name = escape_control_characters(f"{title}: {step.name}")
-            progress.update(task, description=name, completed=step.done, total=step.total or None)
-
-        yield report_progress
+    with _progress_display(title, "bytes") as show:
+        yield lambda step: show(step.name, completed=step.done, total=step.total or None)
 
 
 @contextmanager
@@ -100,24 +103,11 @@ def database_progress_bar(title: str) -> Generator[Callable[[str, int, int, int]
 
     Yield a function that takes the step, the numbers of finished and of all databases, and the bytes so far or 0.
     """
-    columns = (
-        SpinnerColumn(),
-        TextColumn("{task.description}", markup=False),
-        BarColumn(),
-        MofNCompleteColumn(),
-        TextColumn("databases{task.fields[size]}"),
-        TimeElapsedColumn(),
-    )
-    with Progress(
-        *columns, console=stderr_console, transient=True, disable=not stderr_console.is_terminal
-    ) as progress:
-        task = progress.add_task(title, total=None, size="")
+    with _progress_display(title, "databases") as show:
 
         def report_progress(step: str, done: int, total: int, size_bytes: int) -> None:
             size = f", {filesize.decimal(size_bytes)}" if size_bytes else ""
-            progress.update(
-                task, description=f"{title}: {step}", completed=done, total=total or None, size=size
-            )
+            show(step, completed=done, total=total or None, size=size)
 
         yield report_progress
 

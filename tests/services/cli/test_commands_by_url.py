@@ -7,7 +7,7 @@ from tests.support.http_server import local_gateway, new_token
 from tests.support.local_cli import cli, refusal
 
 import raylite
-from raylite.cli.main import COMMANDS_BY_HELP_HEADING
+from raylite.cli.main import COMMANDS_BY_HELP_HEADING, main
 from raylite.cli.session import CliSession
 
 
@@ -39,7 +39,7 @@ def remote(url, monkeypatch):
 
 def test_every_command_about_a_database_has_the_option():
     headings = ("Databases", "Import and export", "Time travel and backups")
-    commands = [one for heading in headings for one in COMMANDS_BY_HELP_HEADING[heading]]
+    commands = [main.commands[name] for heading in headings for name in COMMANDS_BY_HELP_HEADING[heading]]
     commands = [leaf for one in commands for leaf in getattr(one, "commands", {"": one}).values()]
     lacking = {one.name for one in commands if "url" not in {option.name for option in one.params}}
     # `create` is that of migrations, which writes a file. The others concern a whole system's cold storage.
