@@ -29,9 +29,9 @@ from raylite.cli.printing import progress
 from raylite.cli.printing.progress import show_progress_spinner
 from raylite.client import connecting, lifecycle
 from raylite.client.admin.by_registry import RegistryAdmin
-from raylite.client.catalogue import joined_runtime
 from raylite.client.database import AsyncDatabase
 from raylite.client.execution.results import Meta
+from raylite.client.lifecycle import joined_runtime
 from raylite.client.sessions import AsyncSession
 from raylite.files import dataset
 from raylite.protocol import limits

@@ -1,14 +1,17 @@
-"""Opens a database through a gateway's URL. Import this module late, because the HTTP library is slow to import."""
+"""Opens a database through a gateway's URL, and pickles its handle."""
 
 from __future__ import annotations
 
 import warnings
+from collections.abc import Mapping
 from contextlib import suppress
+from typing import Any
+
+import msgspec
 
 from raylite.client import pickles
 from raylite.client.admin.by_url import GatewayAdmin, check_may_name_database
 from raylite.client.database import AsyncDatabase
-from raylite.client.handles import database_on
 from raylite.policies.placement.location import REGIONAL, LocationRequest, may_have_warning
 from raylite.protocol import operations as ops
 from raylite.protocol.config import DEFAULT_CONFIG, config_with_overrides
@@ -20,8 +23,6 @@ from raylite.protocol.names import checked_database_name
 from raylite.router.remote.address import DatabaseUrl
 from raylite.router.remote.gateway import GatewayClient
 from raylite.router.remote.transport import GatewayRouter, look_up
-
-pickles.register_url_kinds()
 
 
 async def connect(
@@ -73,10 +74,31 @@ async def _open(gateway: GatewayClient, name: str, where: LocationRequest) -> As
         config = config_with_overrides(
             {key: found.settings[key] for key in CLIENT_SETTINGS if key in found.settings}
         )
-    database = database_on(
+    database = _database_on(
         GatewayRouter(gateway, name, found.database_id, found.region, config), found.database_id
     )
     if where.allowed_regions or where.jurisdiction:
         info = await database.info()
         where.check_is_met(name, info.allowed_regions, info.jurisdiction)
     return database
+
+
+@pickles.database_on.register(GatewayRouter)
+def _database_on(router: GatewayRouter, database_id: str, seconds: float | None = None) -> AsyncDatabase:
+    admin = GatewayAdmin(router.gateway, router.region, router.config)
+    return AsyncDatabase(router, database_id, admin, seconds)
+
+
+def _load_router(
+    gateway: GatewayClient, name: str, database_id: str, region: str, config: Mapping[str, Any]
+) -> GatewayRouter:
+    return GatewayRouter(gateway, name, database_id, region, pickles.load_config(config))
+
+
+pickles.register("gateway", GatewayClient, lambda one: (one.url,), GatewayClient)  # never the token
+pickles.register(
+    "url",
+    GatewayRouter,
+    lambda one: (one.gateway, one.name, one.database_id, one.region, msgspec.structs.asdict(one.config)),
+    _load_router,
+)

@@ -1,15 +1,13 @@
 """Lists, creates, renames, deletes and undeletes databases, by name or by URL."""
 
+# ruff: noqa: PLC0415 - a program imports only the client that it uses, by name or by URL
+
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
 from raylite.client import known_databases
-from raylite.client.admin.by_registry import RegistryAdmin
 from raylite.client.admin.port import Admin
-from raylite.client.lifecycle import init, system_settings_async
-from raylite.client.process import process
-from raylite.client.runtime import Runtime
 from raylite.policies.placement.location import LocationRequest
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseInfo
@@ -253,10 +251,13 @@ def undelete_database(name: str, new_name: str = "", *, token: str | None = None
 def choose_admin(target: str, token: str | None = None) -> tuple[Admin, str]:
     """Return the `Admin` for a name, a pattern or a URL, and the name or pattern. Without a URL, call `init`."""
     if not uses_gateway(target, token):
+        from raylite.client.admin.by_registry import RegistryAdmin
+        from raylite.client.lifecycle import init, joined_runtime
+
         init()
         return RegistryAdmin(joined_runtime), target
-    from raylite.client.admin.by_url import GatewayAdmin  # noqa: PLC0415 - these import the HTTP library
-    from raylite.router.remote.gateway import GatewayClient  # noqa: PLC0415
+    from raylite.client.admin.by_url import GatewayAdmin
+    from raylite.router.remote.gateway import GatewayClient
 
     base, name = DatabaseUrl.parse(target)
     return GatewayAdmin(GatewayClient(base, token)), name
@@ -267,11 +268,6 @@ def _admin_and_name(target: str, token: str | None) -> tuple[Admin, str]:
     if is_url(target):
         DatabaseUrl.parse_with_name(target)
     return choose_admin(target, token)
-
-
-async def joined_runtime() -> Runtime:
-    """Return the running event loop's connections to this process's system. Join or start one if necessary."""
-    return await process.runtime_for_running_loop(await system_settings_async())
 
 
 def uses_gateway(name: str, token: str | None) -> bool:

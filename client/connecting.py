@@ -1,35 +1,20 @@
 """Opens database handles."""
 
+# ruff: noqa: PLC0415 - a program imports only the client that it uses, by name or by URL
+
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable
-from contextlib import suppress
-from functools import partial
 
-from raylite.client import pickles  # noqa: F401 - it defines how handles are pickled
-from raylite.client.admin.registry_calls import ask_registry
 from raylite.client.catalogue import check_is_string, uses_gateway
 from raylite.client.database import AsyncDatabase
-from raylite.client.handles import open_database_handle
-from raylite.client.lifecycle import init, system_settings_async
-from raylite.client.process import process
-from raylite.client.regions import check_region_is_known, declared_region
-from raylite.client.runtime import client_region
 from raylite.client.sync import Database
-from raylite.policies.placement.location import (
-    LocationRequest,
-    describe_entry,
-    jurisdiction_name,
-    may_have_warning,
-)
-from raylite.protocol.catalogue import DatabaseState
+from raylite.policies.placement.location import LocationRequest
 from raylite.protocol.database_limits import DatabaseLimits, limits_of_new_database
-from raylite.protocol.errors import NotAllowed, ParameterError, Unavailable
+from raylite.protocol.errors import NotAllowed, ParameterError
 from raylite.protocol.hosting import PlacementMode
 from raylite.router.background import background
 from raylite.router.remote.address import default_url, is_url
-from raylite.runtime.ports.registry import GetLocation, GetOrCreateDatabase, LookUp
 
 
 def connect(
@@ -86,6 +71,8 @@ def connect(
         ```
     """
     if name is not None and not uses_gateway(name, token):
+        from raylite.client.lifecycle import init
+
         init()
     work = connect_async(
         name,
@@ -139,7 +126,7 @@ async def connect_async(
     where = LocationRequest.parse(durability, allowed_regions, jurisdiction)
     changes = limits_of_new_database(limits)
     if uses_gateway(name, token):
-        from raylite.client import by_url  # noqa: PLC0415 - it imports the HTTP library
+        from raylite.client import by_url
 
         if region:
             raise ParameterError(
@@ -154,23 +141,17 @@ async def connect_async(
             where=where,
             limits=changes,
         )
-    joined = await system_settings_async()
-    here = region or client_region(joined)
-    if region or declared_region():
-        await check_region_is_known(joined, here)
-    runtime = await process.runtime_for_running_loop(joined)
-    request = (
-        GetOrCreateDatabase(name, location_hint or "", here, mode, where, changes) if create else LookUp(name)
+    from raylite.client import by_name
+
+    return await by_name.connect(
+        name,
+        region,
+        create=create,
+        location_hint=location_hint or "",
+        placement=mode,
+        where=where,
+        limits=changes,
     )
-    entry = await runtime.lookups.look_up(name, partial(ask_registry, runtime, request))
-    where.check_is_met(entry.name, entry.allowed_regions, jurisdiction_name(entry, joined))
-    database = open_database_handle(runtime, entry, here)
-    if create and entry.state is DatabaseState.CREATING and may_have_warning(describe_entry(entry, joined)):
-        with suppress(Unavailable):  # the database exists in any case
-            _, status = await ask_registry(runtime, GetLocation(entry.name))
-            if status.warning:
-                warnings.warn(status.warning, RuntimeWarning, stacklevel=2)
-    return database
 
 
 def connect_in_cluster(database: str | Database, operation: str) -> Database:

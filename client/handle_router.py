@@ -64,6 +64,10 @@ class HandleRouter(Router):
         self.chosen_region = region
         self._runtime: Runtime | None = None
 
+    @property
+    def is_connected(self) -> bool:
+        return process.is_connected
+
     def attach_to_runtime(self, runtime: Runtime) -> None:
         """Make the router send its queries through the connections of `runtime`, which belongs to one event loop."""
         self.region = self.chosen_region or process_region(self.system.default_region)

@@ -6,7 +6,6 @@ import os
 from contextlib import suppress
 from typing import Final
 
-from raylite.client.process import process
 from raylite.client.sync import Database
 from raylite.protocol import limits
 from raylite.protocol.errors import NotAllowed
@@ -19,7 +18,7 @@ _handles: Final[BoundedStringKeyCache[Database]] = BoundedStringKeyCache(limits.
 def find(target: str | None, region: str | None, token: str | None) -> Database | None:
     """Return the handle that was opened with these arguments. Another process may have deleted its database since."""
     database = _handles.get(_key(target, region, token))
-    if database is not None and (database.url or process.is_connected):
+    if database is not None and database._inner._executor.router.is_connected:
         executor = database._inner._executor
         with suppress(NotAllowed):  # the process has disconnected or forked
             route = executor.router.transport_and_route_directory()[1].cached_route(database.name)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from raylite.client.process import InitOptions, process
+from raylite.client.runtime import Runtime
 from raylite.protocol import limits
 from raylite.protocol.config import Config, check_settings_match_running_config, validate_setting_overrides
 from raylite.protocol.errors import NotAllowed, Unreachable
@@ -339,3 +340,8 @@ def settings() -> Settings:
 def uses_in_process_system() -> bool:
     """Return whether this process uses an in-process system that `raylite.local` started."""
     return process.in_process_backend is not None
+
+
+async def joined_runtime() -> Runtime:
+    """Return the running event loop's connections to this process's system. Join or start one if necessary."""
+    return await process.runtime_for_running_loop(await system_settings_async())

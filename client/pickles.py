@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import copyreg
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar
-
-import msgspec
+from functools import singledispatch
+from importlib import import_module
+from typing import Any, Final, TypeVar
 
 from raylite.client.database import AsyncDatabase
 from raylite.client.execution.executors import PrimaryExecutor, QueryExecutor
 from raylite.client.execution.session_order import SessionExecutor
-from raylite.client.handle_router import HandleRouter, SystemReference
-from raylite.client.handles import database_on
 from raylite.client.sessions import AsyncSession
 from raylite.client.statements import AsyncPast, AsyncStatement
 from raylite.client.sync import Database, Past, Session, Statement
@@ -26,24 +24,25 @@ from raylite.protocol.config import Config
 from raylite.protocol.errors import BookmarkError
 from raylite.router.query.router import Router
 
-if TYPE_CHECKING:
-    from raylite.router.remote.gateway import GatewayClient
-
 T = TypeVar("T")
 
 _LOADERS: Final[dict[str, Callable[..., object]]] = {}
+_MODULES_BY_KIND: Final = {"system": "handles", "gateway": "by_url", "url": "by_url"}
+"""The kinds that other modules register. A program imports only the client that it uses."""
 
 
 def load(kind: str, *values: object) -> object:
     """Rebuild a handle or one of its parts. Nothing connects before the first use."""
     if kind not in _LOADERS:
-        register_url_kinds()
+        import_module(f"raylite.client.{_MODULES_BY_KIND[kind]}")
     return _LOADERS[kind](*values)
 
 
-def _register(
+def register(
     kind: str, cls: type[T], dump: Callable[[T], tuple[object, ...]], loader: Callable[..., T]
 ) -> None:
+    """Pickle the instances of `cls` as the values from `dump`, which `loader` takes."""
+
     def reduce(value: T) -> tuple[Callable[..., Any], tuple[object, ...]]:
         return load, (kind, *dump(value))
 
@@ -51,44 +50,15 @@ def _register(
     copyreg.pickle(cls, reduce)
 
 
-def register_url_kinds() -> None:
-    """Add the parts of a handle that has a URL. They import the HTTP library, which is slow."""
-    from raylite.router.remote.gateway import GatewayClient  # noqa: PLC0415
-    from raylite.router.remote.transport import GatewayRouter  # noqa: PLC0415
-
-    def load_router(
-        gateway: GatewayClient, name: str, database_id: str, region: str, config: Mapping[str, Any]
-    ) -> GatewayRouter:
-        return GatewayRouter(gateway, name, database_id, region, _load_config(config))
-
-    _register("gateway", GatewayClient, lambda one: (one.url,), GatewayClient)  # never the token
-    _register(
-        "url",
-        GatewayRouter,
-        lambda one: (one.gateway, one.name, one.database_id, one.region, msgspec.structs.asdict(one.config)),
-        load_router,
-    )
+@singledispatch
+def database_on(router: Router, database_id: str, seconds: float | None = None) -> AsyncDatabase:
+    """Return a handle that sends its administrative operations the way that `router` sends its queries."""
+    raise TypeError(f"a {type(router).__name__} has no handle")
 
 
-def _load_config(values: Mapping[str, Any]) -> Config:
+def load_config(values: Mapping[str, Any]) -> Config:
+    """Rebuild the settings in a router's pickle, without those that this release lacks."""
     return Config(**{name: value for name, value in values.items() if name in Config.__struct_fields__})
-
-
-def _dump_router(router: HandleRouter) -> tuple[object, ...]:
-    system = router.system
-    return (
-        router.name,
-        system.system_id,
-        system.data_dir,
-        msgspec.structs.asdict(system.config),
-        system.default_region,
-    )
-
-
-def _load_router(
-    name: str, system_id: str, data_dir: str, config: Mapping[str, Any], region: str
-) -> HandleRouter:
-    return HandleRouter(name, SystemReference(system_id, data_dir, _load_config(config), region))
 
 
 def _load_primary(
@@ -144,24 +114,23 @@ def _load_statement(
     return AsyncStatement(executor, query.Statement(sql, params, is_own=is_own, batch_bytes=batch_bytes))
 
 
-_register("system", HandleRouter, _dump_router, _load_router)
-_register(
+register(
     "primary",
     PrimaryExecutor,
     lambda one: (one.router, one.database_id, one.seconds, one.at, not one.needs_primary),
     _load_primary,
 )
-_register("session", SessionExecutor, _dump_session, _load_session)
-_register(
+register("session", SessionExecutor, _dump_session, _load_session)
+register(
     "AsyncDatabase",
     AsyncDatabase,
     lambda one: (one._executor.router, one._executor.database_id, one.seconds),
     database_on,
 )
-_register("AsyncSession", AsyncSession, lambda one: (one._executor,), AsyncSession)
-_register("AsyncStatement", AsyncStatement, _dump_statement, _load_statement)
-_register("AsyncPast", AsyncPast, lambda one: (one._executor, one.bookmark), AsyncPast)
-_register("Database", Database, lambda one: (one._inner,), Database)
-_register("Session", Session, lambda one: (one._inner, one._seconds), Session)
-_register("Statement", Statement, lambda one: (one._inner, one._seconds), Statement)
-_register("Past", Past, lambda one: (one._inner, one._seconds), Past)
+register("AsyncSession", AsyncSession, lambda one: (one._executor,), AsyncSession)
+register("AsyncStatement", AsyncStatement, _dump_statement, _load_statement)
+register("AsyncPast", AsyncPast, lambda one: (one._executor, one.bookmark), AsyncPast)
+register("Database", Database, lambda one: (one._inner,), Database)
+register("Session", Session, lambda one: (one._inner, one._seconds), Session)
+register("Statement", Statement, lambda one: (one._inner, one._seconds), Statement)
+register("Past", Past, lambda one: (one._inner, one._seconds), Past)

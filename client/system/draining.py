@@ -7,8 +7,8 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from raylite.client.admin.registry_calls import ask_registry
-from raylite.client.catalogue import check_is_string, joined_runtime
-from raylite.client.lifecycle import init, uses_in_process_system
+from raylite.client.catalogue import check_is_string
+from raylite.client.lifecycle import init, joined_runtime, uses_in_process_system
 from raylite.client.process import process
 from raylite.policies.placement.draining import resolve_node_id
 from raylite.protocol import limits

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from raylite.client.admin.registry_calls import ask_registry
-from raylite.client.catalogue import joined_runtime
+from raylite.client.lifecycle import joined_runtime
 from raylite.client.process import process
 from raylite.protocol import limits
 from raylite.protocol.errors import InvalidName, Unreachable

@@ -13,7 +13,7 @@ from typing import Final, NoReturn
 import apsw
 
 from raylite.protocol import errors as own
-from raylite.router.transport.caller import CLOSED_HANDLE_ERROR_ARGS
+from raylite.router.query.ports import CLOSED_HANDLE_ERROR_ARGS
 
 
 class Warning(sqlite3.Warning):

@@ -14,6 +14,12 @@ from raylite.protocol.bookmark import Bookmark
 from raylite.protocol.features.transfer import TransferReply, TransferRequest
 from raylite.protocol.query import Answer, Failure, Query, Rows
 
+CLOSED_HANDLE_ERROR_ARGS = (
+    "using a database handle that was closed by `raylite.shutdown()` or `ray.shutdown()`",
+    "Connect again to get a new handle.",
+)
+"""The arguments of the `NotAllowed` error for using a database handle after a shutdown."""
+
 
 @dataclass(slots=True)
 class DatabaseRoute:

@@ -61,6 +61,11 @@ class Router:
         return self._routing_state.newest_seen_bookmark
 
     @property
+    def is_connected(self) -> bool:
+        """Whether this process is still connected to the router's system. A URL needs no such connection."""
+        return True
+
+    @property
     def url_transport(self) -> str:
         """See `Database.transport`."""
         return ""

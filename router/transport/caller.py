@@ -14,7 +14,7 @@ from raylite.protocol.features.transfer import TransferReply, TransferRequest
 from raylite.protocol.query import Answer, Failure, Query, error_from_failure
 from raylite.protocol.system import Settings
 from raylite.router import backends
-from raylite.router.query.ports import BlockingSocket, DatabaseRoute
+from raylite.router.query.ports import CLOSED_HANDLE_ERROR_ARGS, BlockingSocket, DatabaseRoute
 from raylite.router.transport.connections import ConnectionPool
 from raylite.router.transport.local_replicas import LocalReplicaReaders
 from raylite.router.transport.replica_requests import ReplicaStartRequester
@@ -35,11 +35,6 @@ USED_AFTER_FORK_ERROR_ARGS = (
 
 Such a child shares its parent's sockets and has none of its threads.
 """
-CLOSED_HANDLE_ERROR_ARGS = (
-    "using a database handle that was closed by `raylite.shutdown()` or `ray.shutdown()`",
-    "Connect again to get a new handle.",
-)
-"""The arguments of the `NotAllowed` error for using a database handle after a shutdown."""
 
 
 class ClientTransport:

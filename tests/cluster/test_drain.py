@@ -20,7 +20,7 @@ from raylite.actors.cluster.gateways import GatewayOptions
 from raylite.actors.registry.repair.audit import member_follower_names
 from raylite.client import lifecycle
 from raylite.client.admin.by_registry import RegistryAdmin
-from raylite.client.catalogue import joined_runtime
+from raylite.client.lifecycle import joined_runtime
 from raylite.protocol.operations import CreateDatabase
 from raylite.router.background import background
 from raylite.runtime.ports.registry import LookUp, RegistryClient

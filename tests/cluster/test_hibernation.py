@@ -13,7 +13,7 @@ import pytest
 import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.client.admin.by_registry import RegistryAdmin
-from raylite.client.catalogue import joined_runtime
+from raylite.client.lifecycle import joined_runtime
 from raylite.protocol.operations import CreateDatabase
 from raylite.protocol.status import ActorStatus, SystemOverview
 from raylite.router.background import background

@@ -23,7 +23,7 @@ from raylite.actors.cluster import (
 )
 from raylite.actors.cluster.final_upload import UploadOutcome
 from raylite.actors.host.uploads import MAX_CONCURRENT_PRIMARY_UPLOADS
-from raylite.client import catalogue
+from raylite.client import lifecycle
 from raylite.client.monitoring.system import fetch_system_status
 from raylite.client.monitoring.wording import describe_restarts
 from raylite.protocol.catalogue import DatabaseEntry, PageOfDatabaseEntries, primaries_by_process
@@ -131,8 +131,8 @@ def cluster(monkeypatch):
     monkeypatch.setattr(nodes, "actor_locations", dict)
     monkeypatch.setattr(system, "running_system_settings", lambda: None)
     runtime = Mock(actor_client=made, settings=Mock(config=DEFAULT_CONFIG, cold_stores=()))
-    monkeypatch.setattr(catalogue, "init", lambda: None)
-    monkeypatch.setattr(catalogue, "joined_runtime", lambda: asyncio.sleep(0, runtime))
+    monkeypatch.setattr(lifecycle, "init", lambda: None)
+    monkeypatch.setattr(lifecycle, "joined_runtime", lambda: asyncio.sleep(0, runtime))
     return made
 
 
