@@ -12,7 +12,7 @@ import msgspec
 
 from raylite.protocol import limits
 from raylite.protocol.hrana.errors import ErrorDetails
-from raylite.protocol.hrana.extension import QueryStmt, RunQuery
+from raylite.protocol.hrana.extension import Open, Opened, QueryStmt, RunQuery
 from raylite.protocol.query import Answer, Statement, Value
 
 MessageT = TypeVar("MessageT")
@@ -20,7 +20,7 @@ MessageT = TypeVar("MessageT")
 PATH: Final = "/websocket"
 SUBPROTOCOL: Final = "raylite.2"
 SERVED_SUBPROTOCOLS: Final = (SUBPROTOCOL, "raylite.1")
-"""The second is the same without queries in parts."""
+"""The second is the same without lookups and queries in parts."""
 NORMAL_CLOSURE: Final = 1000
 """The close code of a client that is alive, and continues its transactions on another connection."""
 
@@ -56,7 +56,7 @@ class Request(msgspec.Struct, array_like=True, gc=False):
 
     A query that does not fit a frame has its `size` instead. Messages with the same number then bring its bytes as
     `part`, and an empty part withdraws it. The client sends `WEBSOCKET_UNASKED_BYTES`, and the rest after `Continue`.
-    `is_write` stands for `WRITE_HEADER`.
+    `is_write` stands for `WRITE_HEADER`. A request with a `lookup` has no query.
     """
 
     number: Annotated[int, msgspec.Meta(ge=1, le=(1 << 63) - 1)]
@@ -65,6 +65,7 @@ class Request(msgspec.Struct, array_like=True, gc=False):
     size: Annotated[int, msgspec.Meta(ge=0)] = 0
     part: bytes | None = None
     is_write: bool = False
+    lookup: Open | None = None
 
 
 class Answered(msgspec.Struct, array_like=True, tag=1):
@@ -75,7 +76,7 @@ class Answered(msgspec.Struct, array_like=True, tag=1):
 
 
 class Failed(msgspec.Struct, array_like=True, tag=2):
-    """A query's error."""
+    """The error of a query or a lookup."""
 
     number: int
     error: ErrorDetails
@@ -113,7 +114,14 @@ class Continue(msgspec.Struct, array_like=True, tag=6):
     number: int
 
 
-Response = Answered | Failed | Refused
+class Found(msgspec.Struct, array_like=True, tag=7):
+    """A lookup's success."""
+
+    number: int
+    opened: Opened
+
+
+Response = Answered | Found | Failed | Refused
 ClientEvent = Response | GoAway | Continue
 GatewayMessage = ClientEvent | RowsPart
 

@@ -73,7 +73,7 @@ class Forwarder(Struct, frozen=True):
                     return x.QueryResponse.from_answer(answer, await self._encode(answer.results))
                 return x.QueryResponse(needs_writer=True) if answer == RESEND_AS_WRITE_RESPONSE else answer
             case x.Open():
-                return await self._open(message)
+                return await self.look_up(message)
             case x.Transfer():
                 reply = await self._transfer(message)
                 results = reply.statement_results if isinstance(reply, t.ImportCommittedReply) else ()
@@ -92,7 +92,8 @@ class Forwarder(Struct, frozen=True):
         )
         return cast("list[x.QueryResult]", encoded)
 
-    async def _open(self, message: x.Open) -> x.Opened:
+    async def look_up(self, message: x.Open) -> x.Opened:
+        """Describe the database for a client."""
         router = self.target.router
         settings = {name: getattr(router.config, name) for name in x.CLIENT_SETTINGS}
         primary, actors = await self._locate() if message.locate else ("", [])

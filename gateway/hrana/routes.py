@@ -187,9 +187,8 @@ class HranaRoutes:
                         access, target, first.stmt, _constraint(access)
                     )
                 return _with_bookmark(_last_response([result, _CLOSED]), bookmark)
-            if isinstance(first, Open) and not first.primary_region:
-                # A client keeps this id, or creates the database, so an earlier request's lookup will not do.
-                target = await access.find_target(self._databases, time.monotonic() - access.arrived_at)
+            if isinstance(first, Open):
+                target = await target_of_lookup(access, self._databases, target, first)
             if isinstance(first, ExtensionRequest):
                 return _last_response([await _forward(access, target, first), _CLOSED])
         requests = [one for one in body.requests if not isinstance(one, ExtensionRequest)]
@@ -253,6 +252,15 @@ async def authorize_query(access: Access, databases: DatabaseFinder) -> TargetDa
             "Use a token from `raylite token create --url URL`. raylite's own client reads it from RAYLITE_TOKEN.",
         )
     return await access.find_target(databases)
+
+
+async def target_of_lookup(
+    access: Access, databases: DatabaseFinder, target: TargetDatabase, lookup: Open
+) -> TargetDatabase:
+    """Find the database again. A client keeps its id, or creates it, so an earlier request's lookup will not do."""
+    if lookup.primary_region:
+        return target
+    return await access.find_target(databases, time.monotonic() - access.arrived_at)
 
 
 def max_body_bytes(access: Access) -> int:

@@ -19,6 +19,7 @@ from raylite.gateway.hrana.routes import (
     error_body_and_status,
     malformed_body_error,
     max_body_bytes,
+    target_of_lookup,
 )
 from raylite.gateway.http.access import Access
 from raylite.gateway.http.budget import Client, Ticket
@@ -40,6 +41,7 @@ from raylite.gateway.websocket.outbox import Outbox
 from raylite.policies.shares import Hold
 from raylite.protocol import limits, websocket
 from raylite.protocol.errors import Error, LimitExceeded, Overloaded
+from raylite.protocol.hrana.extension import Open
 from raylite.protocol.query import RESEND_AS_WRITE_RESPONSE, Answer, error_from_failure
 
 FRAME_HANDLER_EXTENSION: Final = "raylite.frames"
@@ -228,6 +230,10 @@ class ClientConnection:
             name = normalize_database_name_or_id(request.database)
             access = Access(self._handshake, self._layers.authorizer, name, ticket)
             target = await authorize_query(access, self._layers.databases)
+            if request.lookup is not None:
+                target = await target_of_lookup(access, self._layers.databases, target, request.lookup)
+                await self._look_up(request.number, Forwarder(access, target), request.lookup)
+                return
             message = await self._receive_query(request, access)
             if message.watch is not None:
                 count_long_poll(access)
@@ -268,6 +274,12 @@ class ClientConnection:
         except TimeoutError:
             raise body_timeout_error() from None
         return upload.take()
+
+    async def _look_up(self, number: int, forwarder: Forwarder, lookup: Open) -> None:
+        try:
+            self._outbox.post(websocket.Found(number, await forwarder.look_up(lookup)))
+        except Error as error:
+            self._outbox.post(websocket.Failed(number, error_details(error)))
 
     async def _forward(self, number: int, forwarder: Forwarder, message: websocket.SocketQuery) -> None:
         try:

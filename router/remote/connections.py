@@ -4,31 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import io
 import os
 import secrets
 import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import suppress
-from typing import Final
-
-import aiohttp
+from typing import TYPE_CHECKING, Final
 
 from raylite.protocol import limits
 from raylite.protocol.errors import Error
-from raylite.protocol.hrana.extension import WRITE_HEADER
 from raylite.protocol.lru import BoundedStringKeyCache
 from raylite.router.background import background
 from raylite.router.exit_order import register_exit_handler
 from raylite.router.query.queues import QueryQueues
-from raylite.router.remote.dialing import USER_AGENT, new_socket, tls_context
-from raylite.router.remote.responses import HttpResponse
+from raylite.router.remote.responses import HttpRequest, HttpResponse
 from raylite.router.remote.websocket.pool import WebSocketPool
 
-_HEADERS: Final = {"User-Agent": USER_AGENT, "Content-Type": "application/json"}
-_TIMEOUT: Final = aiohttp.ClientTimeout(connect=limits.CONNECT_TIMEOUT_SECONDS)
-_LARGE_BODY_BYTES: Final = 64 << 10
-"""The size above which aiohttp gets a body as a file, which it sends in parts."""
+if TYPE_CHECKING:
+    from raylite.router.remote.http import HttpPool
 
 
 class GatewayConnections:
@@ -43,7 +36,7 @@ class GatewayConnections:
     """
 
     def __init__(self) -> None:
-        self._sessions: dict[bool, aiohttp.ClientSession] = {}  # by whether the body is large
+        self._http: HttpPool | None = None
         self._is_cleanup_arranged = False
         self.websockets = WebSocketPool()
         self.client_id = secrets.token_hex(8)
@@ -68,39 +61,14 @@ class GatewayConnections:
         """Return the running loop's pool."""
         return cls.of(asyncio.get_running_loop())
 
-    async def request(
-        self, method: str, url: str, token: str, data: bytes, proxy: str | None, *, is_write: bool = False
-    ) -> HttpResponse:
-        """Return the response, or raise aiohttp's errors. Only connecting and a dead peer have a timeout."""
-        is_large = len(data) > _LARGE_BODY_BYTES
-        if (session := self._sessions.get(is_large)) is None:
-            session = self._sessions[is_large] = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(
-                    limit=0,
-                    keepalive_timeout=limits.URL_KEEPALIVE_SECONDS,
-                    # A busy gateway may leave a large body unread for long, which the kernel takes for a dead peer.
-                    socket_factory=None if is_large else new_socket,
-                ),
-                timeout=_TIMEOUT,
-                cookie_jar=aiohttp.DummyCookieJar(),
-                headers=_HEADERS,
-            )
+    async def request(self, request: HttpRequest, seconds: float) -> HttpResponse:
+        """Send a request by HTTP. See `HttpPool.send`."""
+        if self._http is None:
+            from raylite.router.remote.http import HttpPool  # noqa: PLC0415
+
+            self._http = HttpPool()
             await self.close_when_loop_ends()
-        headers = {"authorization": f"Bearer {token}"} if token else {}
-        if is_large and is_write:
-            headers[WRITE_HEADER] = "1"
-        async with session.request(
-            method,
-            url,
-            data=io.BytesIO(data) if is_large else data,
-            headers=headers,
-            proxy=proxy,
-            ssl=tls_context() if url[:6].lower() == "https:" else True,
-            allow_redirects=False,
-        ) as response:
-            return HttpResponse(
-                response.status, await response.read(), response.headers.get("retry-after", "")
-            )
+        return await self._http.send(request, seconds)
 
     async def close_when_loop_ends(self) -> None:
         """Arrange for the cleanup. Call this before opening a connection."""
@@ -125,8 +93,8 @@ class GatewayConnections:
             await self._roll_back()
             _by_loop.pop(asyncio.get_running_loop(), None)
             await self.websockets.close()
-            for session in self._sessions.values():
-                await session.close()
+            if self._http is not None:
+                await self._http.close()
 
 
 _by_loop: Final[dict[asyncio.AbstractEventLoop, GatewayConnections]] = {}

@@ -10,12 +10,10 @@ from typing import Final, Self, TypeVar
 from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass
 
-import aiohttp
 import msgspec
 
 from raylite.protocol import limits
 from raylite.protocol.errors import (
-    Error,
     LimitExceeded,
     NoReply,
     ParameterError,
@@ -29,8 +27,7 @@ from raylite.protocol.hrana.values import json_decoder
 from raylite.protocol.versions import PROTOCOL, RELEASE
 from raylite.router.remote.address import TOKEN_VARIABLE, is_websocket_wanted
 from raylite.router.remote.connections import GatewayConnections
-from raylite.router.remote.dialing import connect_error
-from raylite.router.remote.responses import PROXY_ADVICE, ErrorBody, error_from_response, proxy_error
+from raylite.router.remote.responses import ErrorBody, HttpRequest, error_from_response
 from raylite.router.remote.websocket.wire import Destination
 from raylite.runtime.platform.machine import boottime
 
@@ -148,31 +145,14 @@ class GatewayClient:
         self, method: str, path: str, body: object, seconds: float, *, is_write: bool = False
     ) -> _SuccessBody:
         data = b"" if body is None else _encode(body)
-        connections = GatewayConnections.of_running_loop()
-        failure: Error
+        request = HttpRequest(method, self.url, path, self._token, data, self._proxy, is_write)
+        response = await GatewayConnections.of_running_loop().request(request, seconds)
+        if response.status != 200:
+            raise error_from_response(self.url, response)
         try:
-            async with asyncio.timeout(seconds) as timeout:
-                response = await connections.request(
-                    method, self.url + path, self._token, data, self._proxy, is_write=is_write
-                )
-            if response.status != 200:
-                raise error_from_response(self.url, response)
             return _DECODER.decode(response.body)
-        except aiohttp.InvalidURL:  # its text has the proxy's password
-            advice = "Check the URL, and the variables HTTP_PROXY and HTTPS_PROXY."
-            failure = Unreachable(self.url, "the URL or its proxy is malformed", advice)
-        except aiohttp.ClientHttpProxyError as error:
-            failure = proxy_error(self.url, error.status)
-        except aiohttp.ClientProxyConnectionError as error:
-            failure = Unreachable(self.url, f"the proxy is unreachable: {error}", PROXY_ADVICE)
-        except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
-            failure = connect_error(self.url, error)
-        except (aiohttp.ClientError, OSError) as error:
-            reason = f"the connection failed ({type(error).__name__})"
-            failure = NoReply(self.url, f"no response within {seconds:g} s" if timeout.expired() else reason)
         except ValueError:
-            failure = self._malformed_response()
-        raise failure  # without a context, because aiohttp's errors hold the request's headers
+            raise self._malformed_response() from None
 
     def _malformed_response(self) -> NoReply:
         return NoReply(self.url, "the response is not that of a raylite gateway")

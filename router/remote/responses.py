@@ -28,6 +28,21 @@ _PROXY_REASONS: Final = {
 """What a status means if its body is not the gateway's."""
 
 
+class HttpRequest(NamedTuple):
+    """A request to the gateway with the URL `gateway`. `is_write` stands for `WRITE_HEADER`."""
+
+    method: str
+    gateway: str
+    path: str
+    token: str
+    body: bytes
+    proxy: str | None
+    is_write: bool
+
+    def __repr__(self) -> str:
+        return f"{self.method} {self.gateway}{self.path}"  # without the token
+
+
 class HttpResponse(NamedTuple):
     """A response, with its `Retry-After` header or ""."""
 

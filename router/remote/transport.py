@@ -57,10 +57,35 @@ ResponseT = TypeVar("ResponseT")
 async def look_up(gateway: GatewayClient, name: str, *, locate: bool = False) -> x.Opened:
     """Return the database that has this name now. Raise `UnsupportedVersion` if the gateway is too old."""
     found = await retry_read(
-        partial(_call, gateway, name, x.Open(locate), x.Opened, limits.ACTOR_START_TIMEOUT_SECONDS)
+        partial(_send_lookup, gateway, name, x.Open(locate), limits.ACTOR_START_TIMEOUT_SECONDS)
     )
     gateway.accept_protocol(found.protocol)
     return found
+
+
+async def _send_lookup(gateway: GatewayClient, name: str, lookup: x.Open, seconds: float) -> x.Opened:
+    """Use the connection that the queries will take."""
+    connections = GatewayConnections.of_running_loop()
+    await connections.close_when_loop_ends()
+    destination = gateway.websocket_destination
+    if destination is None or (socket := await connections.websockets.acquire(destination, seconds)) is None:
+        return await _call(gateway, name, lookup, x.Opened, seconds)
+    try:
+        async with asyncio.timeout(seconds):
+            response = await socket.start_lookup(name, lookup)
+    except TimeoutError:
+        raise NoReply(gateway.url, f"no response within {seconds:g} s") from None
+    if isinstance(response, websocket.Found):
+        return response.opened
+    if isinstance(response, websocket.Failed):
+        raise response.error.to_error()
+    raise _error_from_refusal(gateway, response)
+
+
+def _error_from_refusal(gateway: GatewayClient, response: websocket.Response) -> Error:
+    if isinstance(response, websocket.Refused):
+        return error_from_response(gateway.url, HttpResponse(response.status, response.body))
+    return NoReply(gateway.url, "the response is malformed")
 
 
 async def _call(
@@ -230,7 +255,7 @@ class GatewayTransport:
             return self._end_attempt(connections, query, response.answer or RESEND_AS_WRITE_RESPONSE)
         if isinstance(response, websocket.Failed):
             return self._end_attempt(connections, query, self._decode(response.error))
-        error = error_from_response(self._gateway.url, HttpResponse(response.status, response.body))
+        error = _error_from_refusal(self._gateway, response)
         if isinstance(error, Invalid):
             self._on_refused(query, error)
         raise error
@@ -281,9 +306,8 @@ class GatewayTransport:
             raise NoReply(self._gateway.url, "the response is malformed") from error
 
     async def region_of(self, actor: str, seconds: float) -> str:
-        return (
-            await _call(self._gateway, self.name, x.Open(primary_region=True), x.Opened, seconds)
-        ).primary_region
+        found = await _send_lookup(self._gateway, self.name, x.Open(primary_region=True), seconds)
+        return found.primary_region
 
     def cancel_query(self, actors: Sequence[str], number: int) -> None:
         """Ask the gateway to interrupt a query, without waiting."""

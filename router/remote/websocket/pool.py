@@ -104,14 +104,17 @@ class WebSocketPool:
 
     async def _dial(self, destination: Destination) -> SharedSocket | Error | None:
         server = self._servers[destination.url]
-        opening = SharedSocket(destination, self._on_closed)
+        try:
+            opening = SharedSocket(destination, self._on_closed)
+        except ValueError:  # a malformed URL, which the request by HTTP reports
+            return None
         self._unclosed.add(opening)
         with ExitStack() as undo:
             undo.callback(opening.close)
             try:
                 async with asyncio.timeout(limits.CONNECT_TIMEOUT_SECONDS):
                     await _connect(opening, server)
-            except (OSError, Error) as error:
+            except (OSError, UnicodeError, Error) as error:
                 opening.has_failed = True
                 return error if isinstance(error, Error) else connect_error(destination.url, error)
             await asyncio.wait([opening.handshake], timeout=limits.CONNECT_TIMEOUT_SECONDS)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 from aiohappyeyeballs import AddrInfoType
 
 from raylite.protocol import limits, websocket
 from raylite.protocol.errors import NoReply
+from raylite.protocol.hrana.extension import Open
 from raylite.protocol.query import Answer, Failure, Kind, Query
 from raylite.router.query.queues import queue_kind
 from raylite.router.remote.websocket.uploads import Uploads
@@ -31,9 +32,9 @@ _PARTS_PER_ITERATION: Final = 4
 
 
 class _Pending(NamedTuple):
-    reply: asyncio.Future[Answer | Failure]
+    reply: asyncio.Future[Any]
     silence_seconds: float
-    decode: ResponseDecoder
+    decode: Callable[[websocket.Response], object]
 
 
 class SharedSocket(asyncio.Protocol):
@@ -93,6 +94,16 @@ class SharedSocket(asyncio.Protocol):
         if query.step or (query.expect_read and len(self._unsent) == limits.WEBSOCKET_BURST_READS):
             self._flush()
         elif len(self._unsent) == 1:
+            self._loop.call_soon(self._flush)
+        return reply
+
+    def start_lookup(self, database: str, lookup: Open) -> asyncio.Future[websocket.Response]:
+        """Send a lookup like a query."""
+        request = self._wire.new_lookup(database, lookup)
+        reply: asyncio.Future[websocket.Response] = self._loop.create_future()
+        self._pending[request.number] = _Pending(reply, limits.URL_SILENCE_SECONDS, lambda response: response)
+        self._unsent.append(request)
+        if len(self._unsent) == 1:
             self._loop.call_soon(self._flush)
         return reply
 

@@ -17,6 +17,7 @@ from yarl import URL
 
 from raylite.protocol import limits, websocket
 from raylite.protocol.errors import NoReply, Unreachable
+from raylite.protocol.hrana.extension import Open
 from raylite.protocol.query import Query, SpeculativeQuery, Value
 from raylite.router.remote.dialing import USER_AGENT
 
@@ -121,6 +122,11 @@ class Wire:
         if len(query) > PART_BYTES:
             return websocket.Request(self.last_number, database, size=len(query), is_write=is_write)
         return websocket.Request(self.last_number, database, msgspec.Raw(query))
+
+    def new_lookup(self, database: str, lookup: Open) -> websocket.Request:
+        """Give a lookup the next number."""
+        self.last_number += 1
+        return websocket.Request(self.last_number, database, lookup=lookup)
 
     def send(self, requests: list[websocket.Request]) -> None:
         """Put requests into as few frames as the gateway accepts."""

@@ -19,7 +19,7 @@ from raylite.client.process import process
 from raylite.protocol import limits
 from raylite.router.background import background
 from raylite.router.query.router import Router
-from raylite.router.remote import connections
+from raylite.router.remote import http
 
 BLOB_INSERT = "INSERT INTO t (v) VALUES (length(?))"
 
@@ -128,9 +128,9 @@ def test_burst_over_http_shares_few_connections(direct, tokens, url, monkeypatch
         results = await asyncio.gather(*(db.execute("SELECT ?", [one]) for one in range(30)))
         assert [one.rows for one in results] == [[(one,)] for one in range(30)]
 
-    sockets, new_socket = [], connections.new_socket
+    sockets, new_socket = [], http.new_socket
     monkeypatch.setattr(
-        connections, "new_socket", lambda address: sockets.append(address) or new_socket(address)
+        http, "new_socket", lambda address: sockets.append(address) or new_socket(address)
     )
     monkeypatch.setenv("RAYLITE_TRANSPORT", "http")
     monkeypatch.setattr(limits, "URL_HTTP_QUERIES", 3)
