@@ -7,6 +7,7 @@ import gc
 import os
 import secrets
 import sys
+import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
@@ -22,6 +23,9 @@ from raylite.router.remote.websocket.pool import WebSocketPool
 
 if TYPE_CHECKING:
     from raylite.router.remote.http import HttpPool
+
+_late_import: Final = threading.RLock()
+"""Makes a fork wait. A child that inherits an unfinished import would wait for it for ever."""
 
 
 class GatewayConnections:
@@ -64,7 +68,8 @@ class GatewayConnections:
     async def request(self, request: HttpRequest, seconds: float) -> HttpResponse:
         """Send a request by HTTP. See `HttpPool.send`."""
         if self._http is None:
-            from raylite.router.remote.http import HttpPool  # noqa: PLC0415
+            with _late_import:
+                from raylite.router.remote.http import HttpPool  # noqa: PLC0415
 
             self._http = HttpPool()
             await self.close_when_loop_ends()
@@ -116,3 +121,6 @@ def _abandon_parents_connections() -> None:
 register_exit_handler(_close_background_connections)
 if sys.platform != "win32":
     os.register_at_fork(after_in_child=_abandon_parents_connections)
+    os.register_at_fork(
+        before=_late_import.acquire, after_in_parent=_late_import.release, after_in_child=_late_import.release
+    )

@@ -36,10 +36,10 @@ def test_guide_example(url, tokens):
 
 
 @pytest.mark.slow
-def test_clients_leave_ray_unimported(url, tokens, direct):
+def test_clients_import_neither_the_cluster_nor_aiohttp(url, tokens, direct):
     source = f"""
         import sys, raylite, sqlalchemy
-        from raylite import dbapi, migrations
+        from raylite import dbapi
         from raylite.cli.main import main
 
         raylite.connect().execute({INSERT!r})
@@ -47,10 +47,30 @@ def test_clients_leave_ray_unimported(url, tokens, direct):
         with sqlalchemy.create_engine("raylite://").begin() as connection:
             connection.exec_driver_sql({INSERT!r})
         main(["execute", {INSERT!r}], standalone_mode=False)
+        assert not {{"ray", "raylite.runtime.stream", "aiohttp", "rich.progress"}} & sys.modules.keys()
+        from raylite import migrations
         assert "ray" not in sys.modules
     """
     run_program(source, url, tokens["write"])
     assert count(direct) == 4
+
+
+@pytest.mark.slow
+def test_fork_during_the_first_http_request_leaves_the_child_usable(url, tokens):
+    source = """
+        import os, signal, sys, threading, time, warnings, raylite
+
+        warnings.simplefilter("ignore", DeprecationWarning)
+        db = raylite.connect()
+        threading.Thread(target=db.info).start()
+        while "aiohttp" not in sys.modules:
+            time.sleep(0.001)
+        if not (child := os.fork()):
+            signal.alarm(20)
+            os._exit(db.info().name != db.name)
+        print(os.waitpid(child, 0)[1])
+    """
+    assert run_program(source, url, tokens["admin"]).strip() == "0"
 
 
 @pytest.mark.slow
@@ -209,6 +229,9 @@ def test_operations_that_need_the_cluster_refuse(db):
 @pytest.mark.slow
 def test_token_is_in_no_repr_log_pickle_or_error(db, url, tokens, caplog, monkeypatch):
     token, texts = tokens["admin"], []
+    caplog.set_level(
+        logging.INFO, "uvicorn.error"
+    )  # this test's server is not raylite's, and would log headers
     caplog.set_level(logging.DEBUG)
     for handle in (db, db.with_session(), db.prepare("SELECT 1")):
         texts += [repr(handle), repr(pickle.dumps(handle))]

@@ -129,9 +129,7 @@ def test_burst_over_http_shares_few_connections(direct, tokens, url, monkeypatch
         assert [one.rows for one in results] == [[(one,)] for one in range(30)]
 
     sockets, new_socket = [], http.new_socket
-    monkeypatch.setattr(
-        http, "new_socket", lambda address: sockets.append(address) or new_socket(address)
-    )
+    monkeypatch.setattr(http, "new_socket", lambda address: sockets.append(address) or new_socket(address))
     monkeypatch.setenv("RAYLITE_TRANSPORT", "http")
     monkeypatch.setattr(limits, "URL_HTTP_QUERIES", 3)
     monkeypatch.setattr(limits, "URL_TURN_SECONDS", 60)
