@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, repeat
 from typing import Final
 
 import msgspec
@@ -16,7 +16,13 @@ from raylite.gateway.http.access import Access
 from raylite.gateway.http.budget import Ticket
 from raylite.gateway.http.ports import TargetDatabase
 from raylite.gateway.http.requests import StatementGroup
-from raylite.gateway.http.results import EncodedJson, dropped_rows_error, encode_results, run_within_share
+from raylite.gateway.http.results import (
+    EncodedJson,
+    dropped_rows_error,
+    encode_results,
+    has_blobs,
+    run_within_share,
+)
 from raylite.policies.session import (
     ALWAYS_PRIMARY_SESSION_STATE,
     FIRST_PRIMARY,
@@ -152,8 +158,10 @@ async def encode_d1_results(
         raise dropped_rows_error(LimitExceeded(what, names, limits.D1_RESULT_BYTES, "bytes"), results)
 
     def convert(result: Rows, rows: RowBatch) -> Sequence[object]:
-        cells = [[to_json_value(one) for one in row] for row in rows]
-        return cells if has_arrays else [dict(zip(result.columns, row, strict=True)) for row in cells]
+        cells: Sequence[Sequence[object]] = (
+            [[*map(to_json_value, row)] for row in rows] if has_blobs(rows) else rows
+        )
+        return cells if has_arrays else [*map(dict, map(zip, repeat(result.columns), cells))]
 
     def build(index: int, rows: object) -> object:
         if index not in first_by_last:

@@ -69,9 +69,10 @@ class _ResultMemory(NamedTuple):
 
 
 class _ReservedRows(list[tuple[Value, ...]]):
-    """The rows of a query's first result, with the memory that the request already holds for all its results."""
+    """The rows of a query's first result, with the reserved memory and the measured ranges of all its results."""
 
     memory: _ResultMemory
+    ranges: list[list[RowRange]]
 
 
 async def run_within_share(
@@ -104,7 +105,8 @@ async def run_within_share(
             results = answer.results
             if is_small([one.rows for one in results], count_columns(results)):
                 break
-            needed = _estimate_memory(results, json_bytes_per_blob_byte)
+            ranges = [[*_measure(one.rows)] for one in results]
+            needed = _estimate_memory(results, ranges, json_bytes_per_blob_byte)
             size = sum(needed)
             try:
                 if size > reserved:
@@ -119,7 +121,7 @@ async def run_within_share(
             else:
                 reserved = max(0, reserved - size)
                 rows = _ReservedRows(results[0].rows)
-                rows.memory = needed
+                rows.memory, rows.ranges = needed, ranges
                 results[0].rows.clear()
                 results[0] = msgspec.structs.replace(results[0], rows=rows)
                 break
@@ -144,14 +146,16 @@ def is_reserved(results: Sequence[Rows]) -> bool:
     return bool(results) and type(results[0].rows) is _ReservedRows
 
 
-def _estimate_memory(results: Sequence[Rows], json_bytes_per_blob_byte: float) -> _ResultMemory:
+def _estimate_memory(
+    results: Sequence[Rows], ranges: list[list[RowRange]], json_bytes_per_blob_byte: float
+) -> _ResultMemory:
     batches = [one.rows for one in results]
     columns = count_columns(results)
     objects = _count_objects(batches)
-    content_bytes = sum(map(_content_bytes, batches))
+    content_bytes = sum(one.content_bytes for one in chain.from_iterable(ranges))
     json_bytes = 0
     if json_bytes_per_blob_byte:
-        values = chain.from_iterable(chain.from_iterable(batches))
+        values = chain.from_iterable(chain.from_iterable(one for one in batches if has_blobs(one)))
         blob_bytes = sum([len(one) for one in values if type(one) is bytes])
         json_bytes = _JSON_BYTES_PER_VALUE * (columns + objects) + content_bytes
         json_bytes += int((json_bytes_per_blob_byte - 1) * blob_bytes)
@@ -160,6 +164,11 @@ def _estimate_memory(results: Sequence[Rows], json_bytes_per_blob_byte: float) -
         _BYTES_PER_VALUE * columns,
         json_bytes,
     )
+
+
+def has_blobs(rows: RowBatch) -> bool:
+    """Return whether any value is a blob."""
+    return bytes in set(map(type, chain.from_iterable(rows)))
 
 
 def count_columns(results: Sequence[Rows]) -> int:
@@ -336,22 +345,25 @@ async def encode_in_parts(
 
     def hold(size_bytes: int) -> None:
         nonlocal held
-        if reserved is None:
-            memory.grow(size_bytes)
-            held += size_bytes
+        memory.grow(size_bytes)
+        held += size_bytes
 
-    try:
+    async def count() -> list[list[RowRange]]:
         hold(_BYTES_PER_VALUE * (column_count + _count_objects(batches)))
         ranges: list[list[RowRange]] = []
         for rows in batches:  # no pause comes before all rows are counted, or they would wait uncounted
             ranges.append([])
-            for one in _split(rows):
+            for one in _measure(rows):
                 hold(_COPIES_OF_CONTENT * one.content_bytes)
                 ranges[-1].append(one)
                 if len(ranges[-1]) % 16 == 0:
                     await asyncio.sleep(0)
-        for index, rows in enumerate(batches):
-            for start, stop, content_bytes in ranges[index]:
+        return ranges
+
+    try:
+        ranges = await count() if reserved is None else reserved.ranges
+        for index, rows in enumerate(batches):  # the caller may have emptied some
+            for start, stop, content_bytes in _split(rows, ranges[index] if rows else ()):
                 await client.pause()
                 yield await client.run(partial(encode, index, rows[start:stop]), content_bytes)
             await client.pause()
@@ -391,18 +403,25 @@ def _content_bytes(rows: RowBatch) -> int:
     return size
 
 
-def _split(rows: RowBatch) -> Iterator[RowRange]:
-    """Divide rows into ranges that have a single row, or are within the limits of a part."""
+def _measure(rows: RowBatch) -> Iterator[RowRange]:
+    """Divide rows into ranges that have a single row, or at most the values of a part."""
     step = max(1, _PART_VALUES // max(1, max(map(len, rows), default=1)))
     for start in range(0, len(rows), step):
         stop = min(start + step, len(rows))
-        if (size := _content_bytes(rows[start:stop])) > _PART_BYTES:
+        yield RowRange(start, stop, _content_bytes(rows[start:stop]))
+
+
+def _split(rows: RowBatch, measured: Sequence[RowRange]) -> Iterator[RowRange]:
+    """Divide the ranges further, until each has a single row, or at most the bytes of a part."""
+    for one in measured:
+        start, stop, size = one
+        if size > _PART_BYTES:
             size = 0
             for at in range(start, stop):
                 row_bytes = _content_bytes(rows[at : at + 1])
                 if size and size + row_bytes > _PART_BYTES:
                     yield RowRange(start, at, size)
-                    start = at  # noqa: PLW2901
+                    start = at
                     size = 0
                 size += row_bytes
         yield RowRange(start, stop, size)

@@ -40,8 +40,11 @@ class Argument(TypedValue):
 
 _SCALAR_DECODER: Final = msgspec.json.Decoder(float_hook=float)
 _NULL: Final = TypedValue("null")
-# JSON has no word for infinity, but parsers round these numbers to it.
-_INFINITIES: Final = {math.inf: msgspec.Raw(b"1e999"), -math.inf: msgspec.Raw(b"-1e999")}
+# JSON has no word for infinity, but parsers round these numbers to it. SQLite stores NaN as NULL.
+_NOT_FINITE: Final = {
+    math.inf: TypedValue("float", msgspec.Raw(b"1e999")),
+    -math.inf: TypedValue("float", msgspec.Raw(b"-1e999")),
+}
 
 
 def json_decoder(kind: type[MessageT]) -> msgspec.json.Decoder[MessageT]:
@@ -58,12 +61,11 @@ def _encode_value(value: Value) -> TypedValue:
     if isinstance(value, str):
         return TypedValue("text", value)
     if isinstance(value, int):
-        return TypedValue("integer", f"{value:d}")
-    if isinstance(value, bytes):
-        return TypedValue("blob", None, cast("str", value))  # msgspec writes bytes as base64, without a copy
-    if value is None or math.isnan(value):  # SQLite stores NaN as NULL
-        return _NULL
-    return TypedValue("float", _INFINITIES.get(value, value))
+        return TypedValue("integer", str(+value))  # the sign makes a bool an int
+    if isinstance(value, float):
+        return TypedValue("float", value) if math.isfinite(value) else _NOT_FINITE.get(value, _NULL)
+    # msgspec writes bytes as base64, without a copy.
+    return _NULL if value is None else TypedValue("blob", None, cast("str", value))
 
 
 def decode_values(values: Iterable[TypedValue]) -> tuple[Value, ...]:
