@@ -13,7 +13,7 @@ from raylite.files.tables.arrow_batches import arrow_compute
 from raylite.files.tables.csv_layout import CsvError, CsvLayout
 from raylite.files.tables.options import quote_for_message
 from raylite.files.tables.text_files import check_empty_row_limit
-from raylite.files.tables.writers import NEEDS_QUOTES_PATTERN
+from raylite.files.tables.writers import needs_quotes
 from raylite.protocol import limits
 from raylite.protocol.errors import LimitExceeded, ParameterError
 
@@ -78,7 +78,7 @@ class CsvCellReader:
             raise self._quoting_error(error, lines, 0) from None
         self._lines_consumed += len(lines)
         quoted = self._layout.find_quoted_cells(cells, "".join(lines))
-        self.is_every_field_quoted = all(quoted) and not all(map(NEEDS_QUOTES_PATTERN.search, cells))
+        self.is_every_field_quoted = all(quoted) and not all(map(needs_quotes, cells))
         if any(quoted):
             self._stray_quotes = None
         return cells[: self._layout.column_count]
@@ -223,7 +223,7 @@ class _StrayQuoteCheck:
         quoted = [cell for at, cell in enumerate(cells) if is_quoted[at] and cell]
         if any('"' in cell for cell in quoted) or (len(lines) > 1 and quoted == list(filter(None, cells))):
             return True
-        if len(lines) > 1 or not all(map(NEEDS_QUOTES_PATTERN.search, quoted)):
+        if len(lines) > 1 or not all(map(needs_quotes, quoted)):
             self._doubtful_row = self._doubtful_row or (number, lines[0])
         elif commas := sum(cell.count(",") for cell in quoted):
             self.comma_count -= commas

@@ -18,11 +18,19 @@ from raylite.protocol.query import Value
 
 Rows = Sequence[Sequence[Value]]
 
-NEEDS_QUOTES_PATTERN: Final = re.compile(r'[,;\t|"\r\n]|^(?:\s|\ufeff|$)|\s$')
-"""Matches a CSV field that needs quotes, such as one with any delimiter that a reader might detect."""
+_NEEDS_QUOTES_PATTERN: Final = re.compile(r'[,;|"\s\ufeff](?:(?<=[,;\t|"\r\n])|(?<=^.)|(?<=\s)$)')
+"""Finds a quote, a line break, any delimiter that a reader might detect, or a space at either end of a CSV field.
+
+A search is several times faster if the pattern begins with one class of characters.
+"""
 _SPREADSHEET_FORMULA_PATTERN: Final = re.compile(r"\s*[=+\-@＝＋－＠]|[\t\r\n]")
 _THOUSANDS_PATTERN: Final = re.compile(r"-?[1-9]\d{0,2}\.\d{3}")
 _ROW_GROUP_BYTES: Final = 16 << 20
+
+
+def needs_quotes(text: str) -> bool:
+    """Return whether an export to CSV would quote this text."""
+    return not text or bool(_NEEDS_QUOTES_PATTERN.search(text))
 
 
 class TableWriter(Protocol):
@@ -48,7 +56,7 @@ class CsvWriter:
     def __init__(self, file: BinaryIO, columns: Sequence[str], delimiter: str, escape_formulas: bool) -> None:
         self._file = file
         escape = _escape_formula if escape_formulas else None
-        self._dialect = CsvDialect(delimiter, NEEDS_QUOTES_PATTERN, _format_blob, escape=escape)
+        self._dialect = CsvDialect(delimiter, _NEEDS_QUOTES_PATTERN, _format_blob, escape=escape)
         self.write([columns])
 
     def write(self, rows: Rows) -> None:
