@@ -5,7 +5,7 @@ Needs the `data` extra.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -72,10 +72,10 @@ def dataset_from_read_plan(plan: PartitionedReadPlan, options: dict[str, Any]) -
 
 
 def rows_to_arrow_table(
-    columns: tuple[TypedResultColumn, ...] | None, names: list[Value], rows: list[list[Value]]
+    columns: tuple[TypedResultColumn, ...] | None, names: Sequence[Value], rows: Sequence[Sequence[Value]]
 ) -> pa.Table:
     """Convert rows to an Arrow table with the types of `columns`, or with inferred types if that is None."""
-    found = list(zip(*rows, strict=True)) or [()] * len(names)
+    found: Iterable[Any] = ([row[at] for row in rows] for at in range(len(names)))
     types = (
         [None] * len(names) if columns is None else [_ARROW_TYPE_BY_COLUMN_KIND[one.kind] for one in columns]
     )

@@ -110,14 +110,18 @@ def plan_partitioned_read(
     return PartitionedReadPlan(database.name, bookmark, tuple(parts), columns)
 
 
-def read_partition(plan: PartitionedReadPlan, part: PartitionQuery, database: Database) -> list[list[Value]]:
+def read_partition(
+    plan: PartitionedReadPlan, part: PartitionQuery, database: Database
+) -> list[tuple[Value, ...]]:
     """Read one partition from the nearest primary or replica. Return the column names, followed by the rows."""
     source: Session | Past = (
         database.with_session(plan.bookmark)
         if plan.columns is None
         else database.at(plan.bookmark, anywhere=True)
     )
-    return source.prepare(part.sql).bind(*part.params).raw(column_names=True)
+    # Unlike the lists of `raw`, a million tuples cause no garbage collections.
+    result = source.prepare(part.sql).bind(*part.params).all()
+    return [result.columns, *result.rows]
 
 
 def _fetch_primary_bookmark(database: Database) -> str:

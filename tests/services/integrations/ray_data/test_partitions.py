@@ -97,7 +97,7 @@ def test_a_write_in_between_is_seen_by_all_parts_or_none(shop: Database, kept: P
 def test_columns_of_one_name_are_told_apart_as_sqlite_does(shop: Database, kept: PythonSystem) -> None:
     shop.exec("INSERT INTO t VALUES (1, 2, 3), (2, 3, 4)")
     made = plan_partitioned_read(shop, "SELECT a, b AS a, c FROM t", [], 2, "a:1", REGIONS)
-    assert read_partition(made, made.partitions[0], shop) == [["a", "a:1", "c"], [1, 2, "3"]]
+    assert read_partition(made, made.partitions[0], shop) == [("a", "a:1", "c"), (1, 2, "3")]
     assert rows_of(made, kept) == [[1, 2, "3"], [2, 3, "4"]]
 
 
