@@ -9,6 +9,7 @@ import sys
 BENCHMARKS = {
     "regions": "queries from 200 ms away, beside their physical minimum",
     "headline": "one database and many tenants, beside PostgreSQL, etcd, dqlite and D1 in workerd",
+    "breadth": "everyday jobs through each interface, beside PostgreSQL",
     "transactions": "each way to run a transfer, beside PostgreSQL, dqlite and D1 in workerd",
     "failures": "how long writes pause when five nodes lose a process, a machine or a region",
     "cost": "the memory and CPU time of an idle node, database and replica; creating and waking",

@@ -68,17 +68,24 @@ def _first_value(result: raylite.Result) -> object:
 
 
 @contextmanager
-def node(folder: Path) -> Generator[tuple[Raylite, Raylite, D1]]:
-    """Run the node. Yield its clients: in the cluster, by URL, and of D1's protocol."""
+def node_with_gateway(folder: Path) -> Generator[tuple[str, str]]:
+    """Run the node. Yield the gateway's URL and an `admin` token."""
     raylite.init("local", data_dir=folder / "raylite", regions=["enam"])
     try:
         token = raylite.create_token("bench", "admin").token
         options = GatewayOptions("127.0.0.1", *free_ports(1), "")
         (base,) = background.run(gateway.ensure_gateways_running(options), seconds=None)
+        yield base, token
+    finally:
+        raylite.shutdown()
+
+
+@contextmanager
+def node(folder: Path) -> Generator[tuple[Raylite, Raylite, D1]]:
+    """Run the node. Yield its clients: in the cluster, by URL, and of D1's protocol."""
+    with node_with_gateway(folder) as (base, token):
         yield (
             Raylite("raylite in the cluster"),
             Raylite("raylite by URL", f"{base}/db/", token),
             D1("raylite by D1's protocol", Raylite.flushed_by, f"{base}/d1/{{}}", token),
         )
-    finally:
-        raylite.shutdown()

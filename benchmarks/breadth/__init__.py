@@ -1,0 +1,1 @@
+"""Everyday jobs through each interface, beside PostgreSQL."""
