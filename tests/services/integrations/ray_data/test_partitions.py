@@ -41,7 +41,7 @@ def shop(kept: PythonSystem) -> Iterator[Database]:
 
 def rows_of(made: PartitionedReadPlan, system: PythonSystem) -> list[list[Value]]:
     return [
-        row for part in made.partitions for row in read_partition(made, part, system.database(part.region))[1:]
+        [*row] for part in made.partitions for row in read_partition(made, part, system.database(part.region))[1:]
     ]  # fmt: skip
 
 
@@ -109,7 +109,7 @@ def test_rows_without_a_number_belong_to_the_first_part(shop: Database, kept: Py
         TypedResultColumn("c", ColumnKind.TEXT),
     )
     parts = [read_partition(made, part, kept.database())[1:] for part in made.partitions]
-    assert sorted(map(repr, parts[0])) == ["[1.5, 'x']", "[None, 'y']", "[None, None]"]
+    assert sorted(map(repr, parts[0])) == ["(1.5, 'x')", "(None, 'y')", "(None, None)"]
     assert sum(map(len, parts)) == 4
 
 

@@ -209,7 +209,7 @@ def test_refused_blocking_socket_leaves_the_shared_one_in_use(direct, tokens, mo
     monkeypatch.setattr(limits, "WEBSOCKET_MEMORY_BYTES", 120 << 10)
     with serving_gateway() as base:
         db = raylite.connect(f"{base}/db/{direct.name}", token=tokens["write"])
-        assert [db.execute(INSERT).meta.total_attempts for _ in range(4)] == [1, 2, 1, 1]
+        assert [db.execute(INSERT).meta.total_attempts for _ in range(4)] == [2, 1, 1, 1]
         assert db.transport == "websocket"
 
 
