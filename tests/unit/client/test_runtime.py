@@ -24,7 +24,7 @@ def test_a_system_that_cannot_be_joined_leaves_nothing_behind(monkeypatch: pytes
     def refuse() -> None:
         raise Unreachable("Ray", "away")
 
-    monkeypatch.setattr(connecting, "init", refuse)
+    monkeypatch.setattr(lifecycle, "init", refuse)
     with pytest.raises(Unreachable):  # and no warning of a coroutine that nobody awaited
         connecting.connect("shop")
 

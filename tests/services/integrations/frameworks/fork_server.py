@@ -18,7 +18,9 @@ PRELOADED = (
     "django.db.backends.sqlite3.base",
     "raylite.cli.migrations.report",
     "raylite.integrations.dbapi.sqlalchemy_dialect",
-    "raylite.router.remote.gateway",
+    "raylite.client.by_name",
+    "raylite.client.by_url",
+    "raylite.router.remote.http",
 )
 
 

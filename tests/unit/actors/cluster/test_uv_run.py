@@ -35,7 +35,7 @@ def test_hook_is_off_only_for_nodes_with_this_python(hook):
 def test_hook_is_off_for_commands(hook):
     group = RootCommandGroup(
         examples=[],
-        sections={"All": (click.Command("join", callback=lambda: system.connect_or_start_ray("auto")),)},
+        commands=[click.Command("join", callback=lambda: system.connect_or_start_ray("auto"))],
     )
     group.main(["join"], standalone_mode=False)
     assert hook == [False]
