@@ -13,6 +13,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute
 
+from raylite.files.tables.arrow_nested import nested_to_python
 from raylite.files.tables.arrow_sizes import (
     PLAIN_TYPE_BY_ARROW_VIEW_TYPE,
     leaf_arrays,
@@ -71,6 +72,9 @@ class ArrowToSqliteConverter:
         `rows` is the length of the whole source, if known.
         """
         check_column_names(schema.names)
+        for field in schema:  # unless pandas has registered this type, Arrow reads it as plain integers
+            if (field.metadata or {}).get(b"ARROW:extension:name") == b"pandas.period":
+                raise _unconvertible_column_error(field.name, "SQLite has no equivalent of pandas' periods")
         index = SavedPandasIndex(schema, rows, self._target, option=self.load_options.index)
         # `Schema.empty_table` would import pandas, which takes tens of megabytes.
         empty = pa.RecordBatch.from_arrays([pa.nulls(0, one.type) for one in schema], schema=schema)
@@ -179,7 +183,7 @@ class ArrowToSqliteConverter:
             if len(getattr(kind, "shape", ())) == 1 and _is_float32_list_type(kind.storage_type):
                 return self._convert_by_arrow_type(name, column.cast(kind.storage_type))
             if pa.types.is_nested(kind.storage_type):  # a tensor, for example
-                return self._convert_to_json_text(name, column.to_pylist())
+                return self._convert_to_json_text(name, nested_to_python(column))
             if kind.extension_name.startswith("arrow."):
                 return self._convert_by_arrow_type(name, column.cast(kind.storage_type))
         elif pa.types.is_dictionary(kind):
@@ -224,7 +228,7 @@ class ArrowToSqliteConverter:
                 )
             return ColumnValues(ValueKinds.BLOB, [_float32_array_to_blob(one.values) for one in column])
         elif pa.types.is_nested(kind):
-            return self._convert_to_json_text(name, column.to_pylist(maps_as_pydicts="strict"))
+            return self._convert_to_json_text(name, nested_to_python(column))
         raise _unconvertible_column_error(name, f"SQLite has no equivalent of {kind}")
 
     def _convert_decimal_column(self, name: str, column: Any) -> ColumnValues:

@@ -62,6 +62,37 @@ def test_arrow_value_is_converted(value, arrow_type, kind, stored):
     assert read(table.slice(0, 0))[:2] == ({"v": kind}, [])
 
 
+@pytest.mark.parametrize(
+    ("kind", "ticks", "text"),
+    [
+        (pa.timestamp("ns"), 1_500_000_000, "1970-01-01T00:00:01.500000"),
+        (pa.timestamp("ns"), -1, "1969-12-31T23:59:59.999999999"),
+        (pa.timestamp("ns", "UTC"), 0, "1970-01-01T00:00:00Z"),
+        (pa.timestamp("ns", "UTC"), 1, "1970-01-01T00:00:00.000000001Z"),
+        (pa.timestamp("ns", "Asia/Tokyo"), 1001, "1970-01-01T09:00:00.000001001+09:00"),
+        (pa.time64("ns"), 60 * 10**9, "00:01:00"),
+        (pa.time64("ns"), 7, "00:00:00.000000007"),
+        (pa.duration("ns"), 1_500_000_000, "PT1.5S"),
+        (pa.duration("ns"), -1_000_000_001, "-PT1.000000001S"),
+    ],
+    ids=str,
+)
+def test_nested_time_keeps_its_nanoseconds_and_has_the_notation_of_coarser_units(kind, ticks, text):
+    times = pa.array([ticks, None], kind)
+    table = pa.table(
+        {
+            "list": pa.LargeListArray.from_arrays([0, 2], times),
+            "fixed": pa.FixedSizeListArray.from_arrays(times.dictionary_encode(), 2),
+            "struct": pa.StructArray.from_arrays([times[:1], pa.array([[1]])], ["at", "other"]),
+            "map": pa.MapArray.from_arrays([0, 2], ["a", "b"], times),
+            "missing": pa.nulls(1, pa.list_(kind)),
+        }
+    )
+    listed = f'["{text}",null]'
+    expected = (listed, listed, f'{{"at":"{text}","other":[1]}}', f'{{"a":"{text}","b":null}}', None)
+    assert read(table).rows == [expected]
+
+
 def test_data_frame_keeps_its_named_index_and_mixed_columns():
     frame = pd.DataFrame(
         {
@@ -141,8 +172,19 @@ def test_array_of_objects_keeps_each_element():
         ([{"v": 1}], "from_pylist"),
         (pa.table({"v": pa.array([[(1, 1), (1, 2)]], pa.map_(pa.int8(), pa.int8()))}), "'v'.*same key twice"),
         (pa.table({"v": pa.array([2**62], pa.timestamp("ms"))}), "'v'.*out of range"),
+        (
+            pa.table({"v": pa.array([[(1, 1), (1, 2)]], pa.map_(pa.int8(), pa.time64("ns")))}),
+            "same key twice",
+        ),
+        (
+            pa.table(
+                [[648]],
+                pa.schema([pa.field("v", "int64", metadata={"ARROW:extension:name": "pandas.period"})]),
+            ),
+            "'v'.*periods",
+        ),
     ],
-    ids=range(7),
+    ids=range(9),
 )
 def test_unsuitable_source_is_refused(source, message):
     with pytest.raises(ParameterError, match=message):
