@@ -37,6 +37,20 @@ _TABLE_FILE_FORMATS: Final = [one.value for one in Format]
 _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
 
 
+class _HiddenPandas:
+    """Hides pandas from imports in a block. Arrow would import it to convert any Python value, which takes long."""
+
+    def __enter__(self) -> None:
+        sys.meta_path.insert(0, self)
+
+    def __exit__(self, *_: object) -> None:
+        sys.meta_path.remove(self)
+
+    def find_spec(self, name: str, *_: object, **__: object) -> None:
+        if name == "pandas":
+            raise ModuleNotFoundError("a file is loaded without pandas", name=name)
+
+
 def _resolve_target_and_file(
     name: str | None,
     file: str | None,
@@ -327,7 +341,7 @@ def import_file_command(
             text = f"Imported {path} into {database.name} ({amount})."
             output.print_summary(text, msgspec.structs.asdict(imported), as_json=as_json)
             return
-        with transfer_progress_bar(f"Loading {table}") as progress:
+        with transfer_progress_bar(f"Loading {table}") as progress, _HiddenPandas():
             loaded = database.load(
                 table,
                 path,

@@ -56,6 +56,20 @@ def test_clients_import_neither_the_cluster_nor_aiohttp(url, tokens, direct):
 
 
 @pytest.mark.slow
+def test_command_loads_a_file_without_importing_pandas(url, tokens, direct, tmp_path):
+    (path := tmp_path / "rows.csv").write_text("name,n\na,1\n")
+    source = f"""
+        import sys
+        from raylite.cli.main import main
+
+        main(["import", {str(path)!r}, "--table", "loaded"], standalone_mode=False)
+        assert "pyarrow" in sys.modules and "pandas" not in sys.modules
+    """
+    run_program(source, url, tokens["admin"])
+    assert direct.execute("SELECT * FROM loaded").results == [{"name": "a", "n": 1}]
+
+
+@pytest.mark.slow
 def test_fork_during_the_first_http_request_leaves_the_child_usable(url, tokens):
     source = """
         import os, signal, sys, threading, time, warnings, raylite
