@@ -164,8 +164,8 @@ def estimate_row_bytes(row: Row) -> int:
     """Return an upper bound for the row's encoded size."""
     size = 5 + 9 * len(row)
     for value in row:
-        if isinstance(value, str):
+        if type(value) is str:
             size += len(value) if value.isascii() else len(value.encode())
-        elif isinstance(value, bytes):
+        elif type(value) is bytes:
             size += len(value)
     return size

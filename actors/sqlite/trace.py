@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Final, Protocol, cast
 
 import apsw
@@ -423,7 +424,7 @@ class QueryTracer:
         connection = self._connection
         if cached is None or cached.readonly or cached.columns or self._d1_metadata is not None:
             return False
-        if not params_fit_statement_cache([one for row in statement.rows for one in row]):
+        if not params_fit_statement_cache(chain.from_iterable(statement.rows)):
             return False
         before = connection.total_changes()
         own = 0

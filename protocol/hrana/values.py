@@ -54,18 +54,19 @@ def json_decoder(kind: type[MessageT]) -> msgspec.json.Decoder[MessageT]:
 
 def encode_values(values: Iterable[Value]) -> list[TypedValue]:
     """Convert a row or a statement's parameters, to be encoded as JSON."""
-    return [*map(_encode_value, values)]
-
-
-def _encode_value(value: Value) -> TypedValue:
-    if isinstance(value, str):
-        return TypedValue("text", value)
-    if isinstance(value, int):
-        return TypedValue("integer", str(+value))  # the sign makes a bool an int
-    if isinstance(value, float):
-        return TypedValue("float", value) if math.isfinite(value) else _NOT_FINITE.get(value, _NULL)
-    # msgspec writes bytes as base64, without a copy.
-    return _NULL if value is None else TypedValue("blob", None, cast("str", value))
+    encoded: list[TypedValue] = []
+    for value in values:
+        if isinstance(value, str):
+            encoded.append(TypedValue("text", value))
+        elif isinstance(value, int):
+            encoded.append(TypedValue("integer", f"{+value}"))  # the sign makes a bool an int
+        elif isinstance(value, float):
+            encoded.append(
+                TypedValue("float", value) if math.isfinite(value) else _NOT_FINITE.get(value, _NULL)
+            )
+        else:  # msgspec writes bytes as base64, without a copy
+            encoded.append(_NULL if value is None else TypedValue("blob", None, cast("str", value)))
+    return encoded
 
 
 def decode_values(values: Iterable[TypedValue]) -> tuple[Value, ...]:

@@ -7,8 +7,9 @@ as NULL.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import chain
+from operator import length_hint
 from typing import Final
 
 from raylite.protocol import limits
@@ -19,8 +20,6 @@ _MIN_SQLITE_INTEGER: Final = -(1 << 63)
 _MAX_SQLITE_INTEGER: Final = (1 << 63) - 1
 _MAX_PARAM_BYTES_IN_CACHED_STATEMENT: Final = 64 << 10
 _ALWAYS_VALID_PARAMETER_TYPES: Final = frozenset({float, bool, type(None)})
-_STRING_AND_BLOB_TYPES: Final = (str, bytes)
-_FAST_PATH_PARAMETER_TYPES: Final = _ALWAYS_VALID_PARAMETER_TYPES | {int, str}
 _VALUES_PER_BULK_CHECK: Final = 16_384
 """A bulk check holds the GIL, so one check of millions of values would stall the event loop from any thread."""
 
@@ -70,13 +69,13 @@ def validate_query(query: Query) -> None:
             _check_parameter_rows(statement.rows, query.dialect)
 
 
-def params_fit_statement_cache(params: Sequence[Value]) -> bool:
+def params_fit_statement_cache(params: Iterable[Value]) -> bool:
     """Return whether these parameters are small enough for the prepared statement to be cached.
 
     SQLite keeps the bound values in memory until the statement runs again.
     """
-    for one in params:
-        if isinstance(one, _STRING_AND_BLOB_TYPES) and len(one) > _MAX_PARAM_BYTES_IN_CACHED_STATEMENT:
+    for length in map(length_hint, params):
+        if length > _MAX_PARAM_BYTES_IN_CACHED_STATEMENT:
             return False
     return True
 
@@ -104,17 +103,21 @@ def _check_parameter_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -
 
 def _are_usual_rows(rows: Sequence[tuple[Value, ...]]) -> bool:
     """Return whether the rows have only numbers, NULLs and ASCII text, all within the limits."""
-    values = list(chain.from_iterable(rows))
-    numbers = [one for one in values if isinstance(one, int)]
-    text = "".join([one for one in values if isinstance(one, str)])
+    texts: list[str] = []
+    for value in chain.from_iterable(rows):
+        if type(value) is str:
+            texts.append(value)
+        elif type(value) is int:
+            if not _MIN_SQLITE_INTEGER <= value <= _MAX_SQLITE_INTEGER:
+                return False
+        elif type(value) not in _ALWAYS_VALID_PARAMETER_TYPES:
+            return False
+    text = "".join(texts)
     return (
-        _FAST_PATH_PARAMETER_TYPES.issuperset(map(type, values))
-        and text.isascii()
+        text.isascii()
         and "\0" not in text
         and len(text) <= limits.VALUE_BYTES
         and max(map(len, rows)) <= limits.PARAMETERS
-        and min(numbers, default=0) >= _MIN_SQLITE_INTEGER
-        and max(numbers, default=0) <= _MAX_SQLITE_INTEGER
     )
 
 
