@@ -39,11 +39,14 @@ class _Server:
         retries_left: How many more handshakes may go unanswered before the client tries HTTP. Where one has
             succeeded before, the likely cause is a gateway that hangs, and not a proxy that drops handshakes.
         latest: The last connection that reached an address.
+        unreachable: Why the last attempt to connect failed, if it did. A query whose deadline cuts the next one
+            short reports this error, which may name a bad certificate.
     """
 
     http_until: float = 0.0
     retries_left: int = 0
     latest: SharedSocket | None = None
+    unreachable: Error | None = None
 
 
 class WebSocketPool:
@@ -77,6 +80,8 @@ class WebSocketPool:
         if server.http_until:  # the last handshake failed, so no query waits for this one
             return None
         await asyncio.wait([dial], timeout=seconds if server.retries_left else seconds / 2)
+        if not dial.done() and server.unreachable is not None:
+            raise server.unreachable.with_traceback(None)
         if not (dial.done() or server.retries_left):
             return None
         if not dial.done() or dial.cancelled():
@@ -116,7 +121,11 @@ class WebSocketPool:
                     await _connect(opening, server)
             except (OSError, UnicodeError, Error) as error:
                 opening.has_failed = True
-                return error if isinstance(error, Error) else connect_error(destination.url, error)
+                server.unreachable = (
+                    error if isinstance(error, Error) else connect_error(destination.url, error)
+                )
+                return server.unreachable
+            server.unreachable = None
             await asyncio.wait([opening.handshake], timeout=limits.CONNECT_TIMEOUT_SECONDS)
             failure = opening.handshake.result() if opening.handshake.done() else TimeoutError("timed out")
             if failure is not None:

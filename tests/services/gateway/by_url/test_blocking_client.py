@@ -258,11 +258,8 @@ gateway.url = gateway.url.replace("localhost", "127.0.0.1")
 gateway.websocket_destination = gateway.websocket_destination._replace(url=gateway.url)
 try:
     db.execute("SELECT 1", timeout=1)
-except raylite.Unreachable:  # the deadline can cut the last handshake short, and then it is the reason
-    try:
-        raylite.connect(db.url.replace("localhost", "127.0.0.1"))
-    except raylite.Unreachable as error:
-        print("CERTIFICATE_VERIFY_FAILED" in str(error) or error)
+except raylite.Unreachable as error:
+    print("CERTIFICATE_VERIFY_FAILED" in str(error))
 """
 
 

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import socket
+import ssl
 import subprocess
 import sys
 import time
@@ -337,3 +338,22 @@ def test_private_certificate_authority_is_explained(direct, tokens, transport, t
         server.drain()
         server.thread.join(20)
         assert not server.thread.is_alive(), "an idle connection delays the stop"
+
+
+def test_attempt_that_the_deadline_cuts_short_reports_why_the_previous_one_failed(monkeypatch):
+    failures = [ssl.SSLCertVerificationError("the certificate has expired")]
+
+    async def fail_and_then_hang(*_):
+        if failures:
+            raise failures.pop()
+        await asyncio.Event().wait()
+
+    async def attempt_twice():
+        sockets = pool.WebSocketPool()
+        for seconds in (30, 0.01):
+            with pytest.raises(raylite.Unreachable, match="the certificate has expired"):
+                await sockets.acquire(Destination("https://127.0.0.1:1", ""), seconds)
+        await sockets.close()
+
+    monkeypatch.setattr(pool, "_connect", fail_and_then_hang)
+    asyncio.run(attempt_twice())
