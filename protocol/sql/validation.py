@@ -74,7 +74,7 @@ def params_fit_statement_cache(params: Iterable[Value]) -> bool:
 
     SQLite keeps the bound values in memory until the statement runs again.
     """
-    for length in map(length_hint, params):
+    for length in map(length_hint, params):  # noqa: SIM110 - a generator is slower, and every statement passes here
         if length > _MAX_PARAM_BYTES_IN_CACHED_STATEMENT:
             return False
     return True
