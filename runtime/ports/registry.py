@@ -207,7 +207,10 @@ class GetOrCreateDatabase(Operation[DatabaseEntry], frozen=True):
 
 
 class RecordFork(Operation[DatabaseEntry], frozen=True):
-    """Record a fork that its parent's primary has written, and start it on the node that has its cloned file."""
+    """Record a fork that its parent's primary has written, and start it on the node that has its cloned file.
+
+    A repeat finds the fork by its id, even after a rename. The id of a deleted fork is refused.
+    """
 
     name: str
     parent_id: str
@@ -216,7 +219,7 @@ class RecordFork(Operation[DatabaseEntry], frozen=True):
     placement: PlacementMode = PlacementMode.AUTO
     limits: LimitChanges | None = None
 
-    effect = Effect.ACTS_ONCE
+    effect = Effect.SETS
     seconds = AdminOperation.seconds
 
 

@@ -127,6 +127,10 @@ class DatabaseCreator:
                 database_id=operation.fork_id,
                 fork=operation.origin,
             )
+        except DatabaseExists:
+            with contextlib.suppress(DatabaseNotFound):  # an earlier attempt may have recorded it
+                return await self.look_up(LookUp(operation.fork_id))
+            raise
         finally:
             nodes.pop(operation.fork_id, None)
 
@@ -229,7 +233,10 @@ class DatabaseCreator:
             limits=limits,
         )  # fmt: skip
         async with self._databases.lock_database_name(name):
-            if await self._catalogue.find_by_name(name):  # before followers create logs for it
+            # These checks come before followers create logs for it.
+            if await self._catalogue.find_by_name(name) or (
+                fork and await self._catalogue.find_by_id(database_id)
+            ):
                 raise DatabaseExists(name)
             try:
                 entry = msgspec.structs.replace(

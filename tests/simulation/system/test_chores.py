@@ -322,6 +322,42 @@ def test_id_that_only_cold_storage_has_is_erased_and_its_fork_is_spared(ending):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("step", ["create_initial_membership", "bootstrap"])
+def test_fork_succeeds_when_the_registry_dies_before_or_after_it_is_recorded(step):
+    async def use(system, driver):
+        database = await shop_with(driver, 1)
+
+        async def die(_):
+            system.loop.call_soon(system.kill, "registry")
+            await asyncio.Event().wait()
+
+        setattr(system.service("registry")._bootstrapper, step, die)
+        assert await rows(await database.fork("branch")) == await rows(database)
+
+    used(use, config=SHARED)
+
+
+@pytest.mark.slow
+def test_repeated_record_of_a_fork_follows_a_rename_and_revives_no_deleted_one():
+    async def use(system, driver):
+        parent_id, registry = (await shop_with(driver, 1))._executor.database_id, system.service("registry")
+        fork_id, origin = await PrimaryCaller(driver._runtime, "shop", parent_id).call(
+            lambda primary: primary.fork(parent_id, "")
+        )
+        with pytest.raises(DatabaseExists):
+            await registry.perform(RecordFork("shop", parent_id, fork_id, origin))
+        await registry.perform(record := RecordFork("branch", parent_id, fork_id, origin))
+        await rename(driver, "branch", "twig")
+        assert (await registry.perform(record)).name == "twig"
+        await erase(driver, "twig")
+        with pytest.raises(NotAllowed):
+            await registry.perform(record)
+        assert [one.name for one in (await admin_of(driver).send(ops.ListDatabases())).databases] == ["shop"]
+
+    used(use, config=SHARED)
+
+
+@pytest.mark.slow
 def test_erasure_by_id_spares_the_catalogue_and_a_fork_that_is_being_created():
     async def use(system, driver):
         database, registry = await shop_with(driver, 1), system.service("registry")
