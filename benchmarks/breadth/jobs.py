@@ -6,6 +6,7 @@ import random
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -13,24 +14,29 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas
 import psycopg
+import ray.data
 import sqlalchemy
 from sqlalchemy import orm
 
 import raylite
 from benchmarks.breadth.targets import CLUSTER, COLUMNS, PEER, READER, ROUTES, URL, Target, new_name, rows
-from raylite import migrations
+from raylite import dbapi, migrations
 
 Work = Callable[[], int]
 Prepare = Callable[[Target, int], Work]
 
 _WRITERS = PEER, CLUSTER, URL
+_DRIVERS = PEER, CLUSTER
 _HTTP = PEER, URL, READER
 _KEYS = 10_000
 _DIMENSIONS = 128
 
 
 class Job(NamedTuple):
-    """`title` has a field for the size. `peer` is what runs on PostgreSQL, if not the job itself."""
+    """`title` has a field for the size. `peer` is what the peer runs, if not the job itself.
+
+    The peer is PostgreSQL, unless the title names another after "beside".
+    """
 
     interface: str
     title: str
@@ -183,6 +189,13 @@ def _load(target: Target, size: int) -> Work:
     return lambda: target.load(table, path)
 
 
+@job("Python", "Load a Parquet file of {:,} rows, beside a CSV file", 50_000, peer=_load)
+def _load_parquet(target: Target, size: int) -> Work:
+    table, path = target.new_table(), target.folder / "rows.parquet"
+    pandas.DataFrame([*rows(size)], columns=COLUMNS).to_parquet(path)
+    return lambda: target.load(table, path)
+
+
 @job("Python", "Read {:,} changes", 5000, peer=fetch)
 def _changes(target: Target, size: int) -> Work:
     database = _new_database(target, 0).database
@@ -307,10 +320,50 @@ def _migrate(target: Target, size: int) -> Work:
     return lambda: len(migrations.apply(database, folder))
 
 
-@job("Ray Data", "`read_sql` of {:,} rows", 50_000, routes=(PEER, CLUSTER), peer=fetch)
+# Ray Data
+
+
+def _connector(target: Target) -> Callable[[], Any]:
+    """Return a function that Ray's workers can call without importing the benchmark."""
+    return partial(psycopg.connect if target.is_peer else dbapi.connect, target.address())
+
+
+@job("Ray Data", "Ray's `read_sql` of {:,} rows", 50_000, routes=_DRIVERS)
+def _read_generically(target: Target, size: int) -> Work:
+    sql = f"SELECT * FROM {target.table(size)}"
+    return lambda: int(ray.data.read_sql(sql, _connector(target)).materialize().count())
+
+
+@job("Ray Data", "raylite's `read_sql` of {:,} rows", 50_000, routes=_DRIVERS, peer=_read_generically)
 def _read_sql(target: Target, size: int) -> Work:
     sql = f"SELECT * FROM {target.table(size)}"
     return lambda: int(raylite.read_sql(sql, target.name).materialize().count())
+
+
+@job("Ray Data", "Write {:,} rows", 50_000, routes=_DRIVERS)
+def _write_dataset(target: Target, size: int) -> Work:
+    table = target.new_table()
+    dataset = ray.data.from_pandas(pandas.DataFrame([*rows(size)], columns=COLUMNS))
+
+    def work() -> int:
+        if target.is_peer:
+            dataset.write_sql(target.sql(f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)"), _connector(target))
+        else:
+            raylite.write_dataset(dataset, target.name, table)
+        return _count(target, table)
+
+    return work
+
+
+@job("Ray Data", "`query_all` of {:,} hosted tenants, beside tables", 20, routes=_DRIVERS)
+def _query_all(target: Target, size: int) -> Work:
+    if target.is_peer:
+        tables = [target.new_table(1) for _ in range(size)]
+        return lambda: sum(_count(target, one) for one in tables)
+    template, prefix = _new_database(target, 1).database, new_name()
+    for number in range(size):
+        template.fork(f"{prefix}-{number}", placement="shared")
+    return lambda: len(raylite.query_all(f"{prefix}-*", "SELECT count(*) FROM items").take_all())
 
 
 # Libraries

@@ -21,7 +21,7 @@ import sqlalchemy
 import raylite
 from raylite import dbapi
 
-PEER, CLUSTER, URL, READER = ROUTES = "PostgreSQL", "In the cluster", "By URL", "`read` token"
+PEER, CLUSTER, URL, READER = ROUTES = "Peer", "In the cluster", "By URL", "`read` token"
 COLUMNS = "id", "sku", "note", "stock", "weight"
 _DEFINITION = "(id INTEGER PRIMARY KEY, sku TEXT, note TEXT, stock INTEGER, weight DOUBLE PRECISION)"
 _numbers = count()
