@@ -72,10 +72,10 @@ class ArrowToSqliteConverter:
         `rows` is the length of the whole source, if known.
         """
         check_column_names(schema.names)
-        for field in schema:  # unless pandas has registered this type, Arrow reads it as plain integers
-            if (field.metadata or {}).get(b"ARROW:extension:name") == b"pandas.period":
-                raise _unconvertible_column_error(field.name, "SQLite has no equivalent of pandas' periods")
         index = SavedPandasIndex(schema, rows, self._target, option=self.load_options.index)
+        for field in schema:
+            if _has_periods(field) and not index.drops(field.name):
+                raise _unconvertible_column_error(field.name, "SQLite has no equivalent of pandas' periods")
         # `Schema.empty_table` would import pandas, which takes tens of megabytes.
         empty = pa.RecordBatch.from_arrays([pa.nulls(0, one.type) for one in schema], schema=schema)
         yield from index.add_or_drop_index_columns(
@@ -341,6 +341,16 @@ def _decode_dictionary_array(column: Any) -> Any:
     kind: Any = PLAIN_TYPE_BY_ARROW_VIEW_TYPE.get(column.type.value_type, column.type.value_type)
     chunks: Any = column.chunks if isinstance(column, pa.ChunkedArray) else [column]
     return pa.chunked_array([one.dictionary.cast(kind).take(one.indices) for one in chunks], kind)
+
+
+def _has_periods(field: Any) -> bool:
+    """Return whether a field holds pandas' periods, which look like integers until pandas registers their type."""
+    kind = field.type
+    return (
+        (field.metadata or {}).get(b"ARROW:extension:name") == b"pandas.period"
+        or getattr(kind, "extension_name", "") == "pandas.period"
+        or any(_has_periods(kind.field(at)) for at in range(kind.num_fields))
+    )
 
 
 def _is_float32_list_type(kind: Any) -> bool:

@@ -75,6 +75,10 @@ class SavedPandasIndex:
                 name = name_index_column(level.name, at, len(levels), schema.names, target)
                 self._ranges[name] = _keys(name, level, rows)
 
+    def drops(self, name: str) -> bool:
+        """Return whether a column of the source is a level of an index that is not wanted."""
+        return self._new_names.get(name, name) is None
+
     def add_or_drop_index_columns(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
         """Yield the batches with the index as named columns, or without it if it is not wanted."""
         start = 0

@@ -21,6 +21,7 @@ from raylite.protocol import limits
 NOON = dt.datetime(2024, 1, 31, 12, 0, 10)
 EAST = dt.timezone(dt.timedelta(hours=2))
 OPENS = dt.time(9, 30, tzinfo=EAST)
+PERIOD = pa.field("v", pa.int64(), metadata={"ARROW:extension:name": "pandas.period"})
 
 
 @pytest.mark.parametrize(
@@ -176,19 +177,19 @@ def test_array_of_objects_keeps_each_element():
             pa.table({"v": pa.array([[(1, 1), (1, 2)]], pa.map_(pa.int8(), pa.time64("ns")))}),
             "same key twice",
         ),
-        (
-            pa.table(
-                [[648]],
-                pa.schema([pa.field("v", "int64", metadata={"ARROW:extension:name": "pandas.period"})]),
-            ),
-            "'v'.*periods",
-        ),
+        (pa.table([[648]], pa.schema([PERIOD])), "'v'.*periods"),
+        (pa.table({"v": pa.array([{"v": 648}], pa.struct([PERIOD]))}), "'v'.*periods"),
     ],
-    ids=range(9),
+    ids=range(10),
 )
 def test_unsuitable_source_is_refused(source, message):
     with pytest.raises(ParameterError, match=message):
         read(source)
+
+
+def test_index_of_periods_can_be_left_out():
+    schema = pa.schema([PERIOD, ("n", pa.int64())], {"pandas": '{"index_columns": ["v"]}'})
+    assert read(pa.table([[648], [1]], schema), index=False).rows == [(1,)]
 
 
 def test_stream_is_consumed_one_batch_at_a_time_in_bounded_chunks():
