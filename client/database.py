@@ -231,7 +231,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         bookmark = "" if moment is None else await self._resolve_to_bookmark(moment)
         forked = await self._send(ops.Fork(name, bookmark, mode, limits_of_new_database(limits)))
         database_id = forked.uuid.replace("-", "")
-        router, admin = await self._admin.open(name, database_id)
+        router, admin = await self._admin.open(forked.name, database_id)
         return AsyncDatabase(router, database_id, admin)
 
     async def _send(self, operation: ops.AdminOperation[T]) -> T:

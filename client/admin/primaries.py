@@ -30,7 +30,7 @@ from raylite.runtime.platform import machine
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.actors import CommonActorMethods, PrimaryMethods
-from raylite.runtime.ports.registry import LookUp, RecordFork
+from raylite.runtime.ports.registry import LookUp, RecordFork, WaitUntilReady
 from raylite.runtime.ports.rpc import ActorMethodCaller, is_actor_not_running_error, make_actor_proxy
 
 ResultT = TypeVar("ResultT")
@@ -96,11 +96,12 @@ async def fork(runtime: Runtime, operation: ops.Fork) -> ops.Forked:
     parent = await PrimaryCaller.of(runtime, operation)
     fork_id, origin = await parent.call(lambda primary: primary.fork(parent.database_id, operation.bookmark))
     record = RecordFork(name, parent.database_id, fork_id, origin, operation.placement, operation.limits)
+    await ask_registry(runtime, WaitUntilReady())  # a registry that is away now must not cause a doubt
     entry = await change_catalogue(runtime, record, name)
     with suppress(Error):  # the fork exists, and its first query reports any problem
         await wait_while_downloading(runtime.actor_client.call, entry.route.primary.actor)
     runtime.routing_table_watcher.cache_route_from_registry(entry)
-    return ops.Forked(name, format_database_uuid(entry.database_id), entry.limits.values)
+    return ops.Forked(entry.name, format_database_uuid(entry.database_id), entry.limits.values)
 
 
 class PrimaryCaller:

@@ -109,6 +109,15 @@ class DatabaseCreator:
 
     @handles(RecordFork, Needs.CURRENT_SYSTEM)
     async def record_fork(self, operation: RecordFork) -> DatabaseEntry:
+        try:
+            return await self._create_fork(operation)
+        except (DatabaseExists, DatabaseNotFound):
+            if await self._catalogue.find_by_id(operation.fork_id) is None:
+                raise
+        # An earlier attempt has recorded it. Its name and its parent may be gone by now.
+        return await self._wake_new_fork(await self.look_up(LookUp(operation.fork_id)))
+
+    async def _create_fork(self, operation: RecordFork) -> DatabaseEntry:
         parent = await self.look_up(LookUp(operation.parent_id))
         placement = operation.placement
         if placement == PlacementMode.AUTO and parent.placement_mode == PlacementMode.ISOLATED:
@@ -127,12 +136,13 @@ class DatabaseCreator:
                 database_id=operation.fork_id,
                 fork=operation.origin,
             )
-        except DatabaseExists:
-            with contextlib.suppress(DatabaseNotFound):  # an earlier attempt may have recorded it
-                return await self.look_up(LookUp(operation.fork_id))
-            raise
         finally:
             nodes.pop(operation.fork_id, None)
+
+    async def _wake_new_fork(self, entry: DatabaseEntry) -> DatabaseEntry:
+        with contextlib.suppress(Error):  # the fork exists, and its first query waits for the wake
+            return await self._waker.wake(entry.name)
+        return entry
 
     @handles(UndeleteDatabase, Needs.CURRENT_SYSTEM)
     async def undelete(self, operation: UndeleteDatabase) -> DatabaseInfo:
@@ -248,7 +258,4 @@ class DatabaseCreator:
             await self._catalogue.insert(entry, former_id)
             self._on_created(entry.members)
             await self._bootstrapper.bootstrap(entry)
-        if fork is not None:
-            with contextlib.suppress(Error):  # the fork exists, and its first query waits for the wake
-                return await self._waker.wake(name)
-        return entry
+        return entry if fork is None else await self._wake_new_fork(entry)

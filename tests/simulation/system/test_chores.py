@@ -338,7 +338,30 @@ def test_fork_succeeds_when_the_registry_dies_before_or_after_it_is_recorded(ste
 
 
 @pytest.mark.slow
-def test_repeated_record_of_a_fork_follows_a_rename_and_revives_no_deleted_one():
+def test_fork_waits_for_a_registry_that_has_gone_away_during_the_copy():
+    async def use(system, driver):
+        database, copy = await shop_with(driver, 1), PrimaryCaller.call
+        proxy = type(driver._runtime.actor_client.registry)
+        perform = proxy.perform
+
+        async def refuse(*_):
+            raise Unreachable("the registry", "it is away")
+
+        async def copy_and_lose_registry(*arguments):
+            made = await copy(*arguments)
+            proxy.perform = refuse
+            system.loop.call_later(45, setattr, proxy, "perform", perform)
+            return made
+
+        PrimaryCaller.call = copy_and_lose_registry
+        assert await rows(await database.fork("branch")) == [1]
+
+    used(use, config=SHARED)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_parent", [True, False])
+def test_repeated_record_of_a_fork_follows_a_rename_and_revives_no_deleted_one(has_parent):
     async def use(system, driver):
         parent_id, registry = (await shop_with(driver, 1))._executor.database_id, system.service("registry")
         fork_id, origin = await PrimaryCaller(driver._runtime, "shop", parent_id).call(
@@ -349,10 +372,15 @@ def test_repeated_record_of_a_fork_follows_a_rename_and_revives_no_deleted_one()
         await registry.perform(record := RecordFork("branch", parent_id, fork_id, origin))
         await rename(driver, "branch", "twig")
         assert (await registry.perform(record)).name == "twig"
-        await erase(driver, "twig")
-        with pytest.raises(NotAllowed):
-            await registry.perform(record)
-        assert [one.name for one in (await admin_of(driver).send(ops.ListDatabases())).databases] == ["shop"]
+        if has_parent:
+            await erase(driver, "twig")
+            with pytest.raises(NotAllowed):
+                await registry.perform(record)
+        else:
+            await admin_of(driver).send(ops.DeleteDatabase(database="shop"))
+            assert (await registry.perform(record)).name == "twig"
+        (left,) = (await admin_of(driver).send(ops.ListDatabases())).databases
+        assert left.name == ("shop" if has_parent else "twig")
 
     used(use, config=SHARED)
 
