@@ -33,12 +33,12 @@ def _scalar_to_python(scalar: Any) -> object:
     if not (scalar.is_valid and _has_nanoseconds(scalar.type)):
         return scalar.as_py(maps_as_pydicts="strict")
     if isinstance(scalar, pa.MapScalar):
-        pairs = {_scalar_to_python(one[0]): _scalar_to_python(one[1]) for one in scalar.values}
+        pairs = {_scalar_to_python(one[0]): _scalar_to_python(one[1]) for one in scalar.values or ()}
         if len(pairs) < len(scalar):
             raise KeyError
         return pairs
     if isinstance(scalar, pa.ListScalar):
-        return [*map(_scalar_to_python, scalar.values)]
+        return [*map(_scalar_to_python, scalar.values or ())]
     if isinstance(scalar, pa.StructScalar):
         if len(set(scalar)) < len(scalar):
             raise ValueError("a struct has the same field twice")
