@@ -142,7 +142,7 @@ except raylite.MissingExtra as error:
 else:
     sys.exit("raylite.serve was imported")
 need_more = (".serve", "dataset", "datasink", "sqlalchemy_dialect", "yoyo_backend")
-need_more += ("arrow_batches", "csv_batches", "csv_cells", "csv_types", "tables.sources")
+need_more += ("arrow_batches", "arrow_nested", "csv_batches", "csv_cells", "csv_types", "tables.sources")
 need_more += ("arrow_sizes", "parquet_batches", "saved_index", "xlsx_batches", "xlsx_cells", "xlsx_package")
 need_more += ("alembic_runner", "migrations.listeners", "migrations.redirection", "mcp.server", "raylite.sqlalchemy")
 for module in pkgutil.walk_packages(raylite.__path__, "raylite."):
