@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Hashable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
+from itertools import count
 from typing import TypeVar, cast
 
 import msgspec
@@ -55,10 +56,18 @@ ResponseT = TypeVar("ResponseT")
 
 
 async def look_up(gateway: GatewayClient, name: str, *, locate: bool = False) -> x.Opened:
-    """Return the database that has this name now. Raise `UnsupportedVersion` if the gateway is too old."""
-    found = await retry_read(
-        partial(_send_lookup, gateway, name, x.Open(locate), limits.ACTOR_START_TIMEOUT_SECONDS)
-    )
+    """Return the database that has this name now. Raise `UnsupportedVersion` if the gateway is too old.
+
+    A repeat goes by HTTP, which waits for a slow gateway. A WebSocket gives up after a short silence.
+    """
+    lookup, seconds, attempts = x.Open(locate), limits.ACTOR_START_TIMEOUT_SECONDS, count()
+
+    async def attempt() -> x.Opened:
+        if next(attempts) == 0:
+            return await _send_lookup(gateway, name, lookup, seconds)
+        return await _call(gateway, name, lookup, x.Opened, seconds)
+
+    found = await retry_read(attempt)
     gateway.accept_protocol(found.protocol)
     return found
 

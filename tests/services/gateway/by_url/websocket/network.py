@@ -41,12 +41,13 @@ class TcpBalancer:
         self.port, self.connections, self.open_websockets = port, [], set()
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
-        self._is_closed = False
+        self._is_closed, self._held_when_new = False, ()
         self._thread = threading.Thread(target=asyncio.run, args=(self._run(),), daemon=True)
         self._thread.start()
 
-    def hold(self, *directions):
+    def hold(self, *directions, also_new=False):
         """Delay the `requests` or `responses` of the open connections, until the next call."""
+        self._held_when_new = directions if also_new else ()
         for held in self.connections:
             held[:] = directions
 
@@ -69,7 +70,7 @@ class TcpBalancer:
                         await asyncio.sleep(0.01)
                     sink.write(data)
 
-        self.connections.append(held := [])
+        self.connections.append(held := [*self._held_when_new])
         with closing(writer), suppress(OSError, asyncio.CancelledError):
             from_gateway, to_gateway = await asyncio.open_connection("127.0.0.1", self.port)
             await asyncio.gather(

@@ -95,6 +95,20 @@ def test_script_outlasts_a_stall_but_not_a_dead_gateway(connect, balancer, monke
         db.exec(INSERT)
 
 
+def test_connect_outlasts_a_stall_of_the_gateway(connect, balancer, direct, tokens, monkeypatch):
+    connect(balancer.url)
+    monkeypatch.setattr(limits, "URL_SILENCE_SECONDS", 0.2)
+    monkeypatch.setattr(limits, "CONNECT_TIMEOUT_SECONDS", 0.3)
+    balancer.hold("responses", also_new=True)
+    with ThreadPoolExecutor() as threads:
+        connecting = threads.submit(
+            raylite.connect, f"{balancer.url}/db/{direct.name}", token=tokens["write"]
+        )
+        time.sleep(2)
+        balancer.hold()
+    assert count(connecting.result()) == 0
+
+
 def test_heartbeats_keep_a_waiting_query_on_its_connection(connect, balancer, direct, monkeypatch):
     db = connect(balancer.url)
     monkeypatch.setattr(limits, "URL_SILENCE_SECONDS", 2.0)
