@@ -4,6 +4,7 @@ import pytest
 from tests.support.http_server import local_gateway
 
 import raylite
+import raylite.router.remote.http  # a late import could keep a timeout that a test has patched
 
 _numbers = count()
 
