@@ -58,7 +58,7 @@ ResponseT = TypeVar("ResponseT")
 async def look_up(gateway: GatewayClient, name: str, *, locate: bool = False) -> x.Opened:
     """Return the database that has this name now. Raise `UnsupportedVersion` if the gateway is too old.
 
-    A repeat goes by HTTP, which waits for a slow gateway. A WebSocket gives up after a short silence.
+    Retries use HTTP, which waits for a slow gateway. A WebSocket gives up after a short silence.
     """
     lookup, seconds, attempts = x.Open(locate), limits.ACTOR_START_TIMEOUT_SECONDS, count()
 
