@@ -46,6 +46,7 @@ def prepare_actor_process(name: str, failure: str = "") -> None:
     the actor's previous process ended, if it failed.
     """
     gc.set_threshold(*(_HOST_GC_THRESHOLDS if name.startswith(HOST_ACTOR_NAME_PREFIX) else _GC_THRESHOLDS))
+    gc.freeze()  # each full collection would otherwise stall the actor to visit all imported modules
     ray_private.keep_output_from_drivers()
     ray_private.hide_warning_about_blocking_get()
     log.start_actor_log(name)
