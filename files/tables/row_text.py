@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from types import NoneType
+from typing import Any
 
 from raylite.protocol.query import Value
 
@@ -32,26 +34,36 @@ class CsvDialect:
     ) -> None:
         self.delimiter = delimiter
         self._needs_quotes = needs_quotes.search
-        self._format_blob = format_blob
         self._escape = escape
-        self._null = _quote(null) if null and needs_quotes.search(null) else null
+        null = _quote(null) if null and needs_quotes.search(null) else null
+        self._formats: dict[type, Callable[[Any], str]] = {
+            str: self._format_text,
+            bytes: format_blob,
+            NoneType: lambda _: null,
+        }
 
     def format_row(self, row: Sequence[Value]) -> str:
         """Return the row without a line ending."""
-        return self.delimiter.join(map(self._format_field, row))
+        return self.delimiter.join(self._format_fields(row))
+
+    def format_rows(self, rows: Sequence[Sequence[Value]]) -> Iterator[str]:
+        """Return `format_row` of each row. Going by column takes fewer calls."""
+        columns = map(self._format_fields, zip(*rows, strict=True))
+        return map(self.delimiter.join, zip(*columns, strict=True))
 
     def format_quoted_row(self, row: Sequence[Value]) -> str:
         """Return the row with quotes around every field that is not empty."""
-        fields = map(self._format_field, row)
+        fields = self._format_fields(row)
         return self.delimiter.join([one if one[:1] in ("", '"') else _quote(one) for one in fields])
 
-    def _format_field(self, value: Value) -> str:
-        if isinstance(value, str):
-            text = self._escape(value) if self._escape else value
-            return _quote(text) if not text or self._needs_quotes(text) else text
-        if isinstance(value, bytes):
-            return self._format_blob(value)
-        return self._null if value is None else str(value)
+    def _format_fields(self, values: Sequence[Value]) -> list[str]:
+        formats = self._formats
+        return [formats.get(type(one), str)(one) for one in values]
+
+    def _format_text(self, text: str) -> str:
+        if self._escape:
+            text = self._escape(text)
+        return _quote(text) if not text or self._needs_quotes(text) else text
 
 
 def _quote(text: str) -> str:

@@ -61,7 +61,7 @@ class CsvWriter:
 
     def write(self, rows: Rows) -> None:
         delimiter = self._dialect.delimiter
-        lines = map(self._format_tsv_row if delimiter == "\t" else self._dialect.format_row, rows)
+        lines = map(self._format_tsv_row, rows) if delimiter == "\t" else self._dialect.format_rows(rows)
         # Readers skip a row in which every field is empty.
         text = "".join([f"{line}\n" if line.strip(delimiter) else f'""{line}\n' for line in lines])
         self._file.write(text.encode())
