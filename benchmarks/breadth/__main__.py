@@ -1,6 +1,6 @@
 """Time everyday jobs through each interface, in turns with PostgreSQL, on a dedicated and on a hosted database.
 
-PostgreSQL must be installed. Each job's result is checked, and its first round only warms up.
+PostgreSQL must be installed. Each job's first round only warms up.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import time
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 import ray.data
@@ -61,26 +62,35 @@ def _peak_megabytes(*, reset: bool = False) -> dict[int, float]:
     return found
 
 
-def _run(job: Job, target: Target, size: int) -> tuple[float, float]:
-    """Return the milliseconds, and the rise in megabytes of the processes that ran before and after."""
+class _Cost(NamedTuple):
+    """A job's time, and the rise in memory of the processes that ran before and after it."""
+
+    milliseconds: float
+    client_megabytes: float
+    server_megabytes: float
+
+
+def _run(job: Job, target: Target, size: int) -> _Cost:
     work = (job.peer if target.is_peer and job.peer else job.prepare)(target, size)
     before = _peak_megabytes(reset=True)
     began = time.perf_counter()
     result = work()
     milliseconds = 1000 * (time.perf_counter() - began)
-    rise = sum(peak - before.get(pid, peak) for pid, peak in _peak_megabytes().items())
+    rises = {pid: max(0, peak - before.get(pid, peak)) for pid, peak in _peak_megabytes().items()}
     target.connection.commit()
+    for name in {*raylite.list_databases()} - {*_PLACEMENTS}:  # they would slow down the later jobs
+        raylite.delete_database(name)
     if result != size:
         raise SystemExit(f"{job.title.format(size)}, {target.route}: the result is {result}")
-    return milliseconds, rise
+    return _Cost(milliseconds, rises.pop(os.getpid()), sum(rises.values()))
 
 
-def _measure(job: Job, size: int, targets: Sequence[Target], rounds: int) -> dict[str, tuple[float, float]]:
+def _measure(job: Job, size: int, targets: Sequence[Target], rounds: int) -> dict[str, _Cost]:
     """Return the medians of `_run` for each target."""
     chosen = {f"{one.route} {one.placement}".strip(): one for one in targets if one.route in job.routes}
     runs = [[_run(job, one, size) for one in chosen.values()] for _ in range(1 + rounds)][1:]
     return {
-        name: (statistics.median(one[at][0] for one in runs), statistics.median(one[at][1] for one in runs))
+        name: _Cost(*map(statistics.median, zip(*(one[at] for one in runs), strict=True)))
         for at, name in enumerate(chosen)
     }
 
@@ -91,7 +101,7 @@ def _compare(jobs: Sequence[Job], targets: Sequence[Target], rounds: int) -> dic
         for size in job.sizes:
             label = f"{job.interface}: {job.title.format(size)}"
             found = _measure(job, size, targets, rounds)
-            times[label] = {name: round(milliseconds, 2) for name, (milliseconds, _) in found.items()}
+            times[label] = {name: round(cost.milliseconds, 2) for name, cost in found.items()}
             print(
                 f"{label:56}",
                 " | ".join(f"{name} {ms:,.1f}" for name, ms in times[label].items()),
@@ -109,8 +119,10 @@ def _show_growth(jobs: Sequence[Job], targets: Sequence[Target], rounds: int) ->
         size = job.sizes[-1]
         usual, large = (_measure(job, one, targets, rounds) for one in (size, 10 * size))
         cells = [
-            f"{name} {ms / usual[name][0]:.1f} times, {usual[name][1]:.0f} to {megabytes:.0f} MB"
-            for name, (ms, megabytes) in large.items()
+            f"{name} {cost.milliseconds / usual[name].milliseconds:.1f} times, "
+            f"client {usual[name].client_megabytes:.0f} to {cost.client_megabytes:.0f} MB, "
+            f"servers {usual[name].server_megabytes:.0f} to {cost.server_megabytes:.0f} MB"
+            for name, cost in large.items()
         ]
         print(f"{f'{job.interface}: {job.title.format(size)}':56}", " | ".join(cells), flush=True)
 

@@ -87,7 +87,14 @@ def read_by_key(target: Target, size: int) -> Work:
 @job("DB-API", "{:,} inserts, each committed", 40)
 def commit_each(target: Target, size: int) -> Work:
     sql = _insert_into_new_table(target)
-    return lambda: len([target.run(sql, *row) for row in rows(size)])
+    connection = target.connection
+
+    def once(row: Sequence[object]) -> int:
+        inserted: int = connection.execute(sql, row).rowcount
+        connection.commit()
+        return inserted
+
+    return lambda: sum(map(once, rows(size)))
 
 
 @job("DB-API", "{:,} inserts in a transaction", 300)
@@ -153,7 +160,8 @@ def _execute_reads(target: Target, size: int) -> Work:
 @job("Python", "A batch of {:,} inserts", 10, 500, peer=insert_many)
 def _batch(target: Target, size: int) -> Work:
     insert = target.database.prepare(_insert_into_new_table(target))
-    return lambda: len(target.database.batch([insert.bind(*row) for row in rows(size)]))
+    batch = target.database.batch
+    return lambda: sum(one.meta.changes for one in batch([insert.bind(*row) for row in rows(size)]))
 
 
 def _insert_rows(transaction: Any, sql: str, values: Sequence[Any]) -> int:
@@ -166,7 +174,13 @@ def _transaction(target: Target, size: int) -> Work:
     return lambda: target.database.run_transaction(lambda one: _insert_rows(one, sql, [*rows(size)]))
 
 
-@job("Python", "{:,} inserts in `call`", 300, routes=(PEER, CLUSTER), peer=insert_in_transaction)
+@job(
+    "Python",
+    "{:,} inserts in `call`, beside a transaction",
+    300,
+    routes=(PEER, CLUSTER),
+    peer=insert_in_transaction,
+)
 def _call(target: Target, size: int) -> Work:
     sql, values = _insert_into_new_table(target), [*rows(size)]
     return lambda: target.database.call(lambda one: sum(one.execute(sql, row).meta.changes for row in values))
@@ -196,7 +210,7 @@ def _load_parquet(target: Target, size: int) -> Work:
     return lambda: target.load(table, path)
 
 
-@job("Python", "Read {:,} changes", 5000, peer=fetch)
+@job("Python", "Read {:,} changes, beside a SELECT", 5000, peer=fetch)
 def _changes(target: Target, size: int) -> Work:
     database = _new_database(target, 0).database
     database.execute(f"CREATE TABLE fed ({', '.join(COLUMNS)})")
@@ -205,7 +219,7 @@ def _changes(target: Target, size: int) -> Work:
     return lambda: sum(1 for _ in database.changes(follow=False))
 
 
-@job("Python", "{:,} writes that a live query sees", 20, peer=commit_each)
+@job("Python", "{:,} writes that a live query sees, beside plain ones", 20, peer=commit_each)
 def _watch(target: Target, size: int) -> Work:
     table, database = target.new_table(), target.database
 
@@ -213,7 +227,7 @@ def _watch(target: Target, size: int) -> Work:
         with closing(database.prepare(f"SELECT count(*) FROM {table}").watch()) as results:
             for result in islice(results, size):
                 database.execute(f"INSERT INTO {table} (id) VALUES (?)", result.rows[0])
-        return _count(target, table)
+            return int(next(results).rows[0][0])  # type: ignore[arg-type]
 
     return work
 
@@ -224,7 +238,7 @@ def _vectors(size: int) -> Any:
 
 def _search_array(_: Target, size: int) -> Work:
     vectors = _vectors(size)
-    return lambda: int(np.argmax(vectors @ vectors[-1])) + 1
+    return lambda: int(np.argmax(vectors @ vectors[-1] / np.linalg.norm(vectors, axis=1))) + 1
 
 
 @job("Python", "Exact search of {:,} vectors, beside NumPy", 10_000, peer=_search_array)
@@ -340,6 +354,12 @@ def _read_sql(target: Target, size: int) -> Work:
     return lambda: int(raylite.read_sql(sql, target.name).materialize().count())
 
 
+@job("Ray Data", "The same in two partitions, of {:,} rows", 50_000, routes=_DRIVERS, peer=_read_generically)
+def _read_partitions(target: Target, size: int) -> Work:
+    sql = f"SELECT * FROM {target.table(size)}"
+    return lambda: int(raylite.read_sql(sql, target.name, parallelism=2, column="id").materialize().count())
+
+
 @job("Ray Data", "Write {:,} rows", 50_000, routes=_DRIVERS)
 def _write_dataset(target: Target, size: int) -> Work:
     table = target.new_table()
@@ -355,15 +375,16 @@ def _write_dataset(target: Target, size: int) -> Work:
     return work
 
 
-@job("Ray Data", "`query_all` of {:,} hosted tenants, beside tables", 20, routes=_DRIVERS)
+@job("Ray Data", "`query_all` of {:,} tenants, always hosted, beside tables", 20, routes=_DRIVERS)
 def _query_all(target: Target, size: int) -> Work:
     if target.is_peer:
         tables = [target.new_table(1) for _ in range(size)]
         return lambda: sum(_count(target, one) for one in tables)
     template, prefix = _new_database(target, 1).database, new_name()
     for number in range(size):
-        template.fork(f"{prefix}-{number}", placement="shared")
-    return lambda: len(raylite.query_all(f"{prefix}-*", "SELECT count(*) FROM items").take_all())
+        template.fork(f"{prefix}-{number}", placement="shared").execute("SELECT 1")
+    sql = "SELECT count(*) AS n FROM items"
+    return lambda: sum(one["n"] for one in raylite.query_all(f"{prefix}-*", sql).take_all())
 
 
 # Libraries
@@ -378,13 +399,20 @@ def _mapped_class(table: str) -> Any:
 
 @job("SQLAlchemy", "{:,} sessions that change a row", 40)
 def _change_objects(target: Target, size: int) -> Work:
-    item = _mapped_class(target.table(_KEYS))
+    item = _mapped_class(table := target.table(_KEYS))
+    total = f"SELECT sum(stock) FROM {table} WHERE id < {size}"
+    before = target.run(total)[0][0]
 
     def once(key: int) -> None:
         with orm.Session(target.engine) as session, session.begin():
             session.get_one(item, key).stock += 1
 
-    return lambda: len([*map(once, range(size))])
+    def work() -> int:
+        for key in range(size):
+            once(key)
+        return int(target.run(total)[0][0] - before)
+
+    return work
 
 
 @job("SQLAlchemy", "Add {:,} objects", 3000)
