@@ -18,8 +18,6 @@ BENCHMARKS = {
     "wagtail": "Wagtail's pages and publishing by URL, beside a SQLite file",
     "watch": "the delay from a write to a live query and a change feed, beside PostgreSQL's NOTIFY",
     "vectors": "vector search, beside NumPy and pgvector",
-    "loading": "loads and streamed reads, beside run_many and PostgreSQL's COPY",
-    "read-sql": "reading a large table into Ray Data, beside sqlite3",
     "tenants": "faults of a host with many databases, and more databases than stay awake",
     "tokens": "requests and revocations with 10 and with 50,000 tokens",
     "abuse": "one tenant's latency while another abuses the gateway",

@@ -326,34 +326,20 @@ def _tenants(results: Results) -> str:
     )
 
 
-def _loading(results: Results) -> str:
-    run = results["loading"]
-    ways = {
-        "csv": "Load CSV",
-        "parquet": "Load Parquet",
-        "arrow": "Load an Arrow stream",
-        "iterate": "Iterate",
-    }
-    sizes = table(
-        ("Time, and rise of the client's memory", *(f"{size['rows']:,} rows" for size in run["sizes"])),
+def _breadth(results: Results) -> str:
+    routes = "In the cluster", "By URL", "`read` token"
+
+    def cell(row: dict[str, float], route: str) -> str:
+        return "/".join(f"{ms / row['Peer']:.1f}" for name, ms in row.items() if name.startswith(route))
+
+    run = results["breadth"]
+    return table(
+        (_rounds(run), "Peer, ms", *routes),
         (
-            (
-                label,
-                *(f"{size[way]['seconds']:.1f} s, {size[way]['rss_rise_mb']} MB" for size in run["sizes"]),
-            )
-            for way, label in ways.items()
+            (label, _number(row["Peer"]), *(cell(row, one) for one in routes))
+            for label, row in run["milliseconds"].items()
         ),
     )
-    rates = run["rows_per_second"]
-    peers = {"postgres_copy": "PostgreSQL's COPY", "load": "`load`", "run_many": "`run_many`, not atomic"}
-    compared = table(
-        (f"Inserting a CSV file of {run['compared_rows']:,} rows", "Rows/s", "Relative"),
-        (
-            (label, f"{rates[way]:,}", f"{rates[way] / rates['postgres_copy']:.2f}×")
-            for way, label in peers.items()
-        ),
-    )
-    return f"{sizes}\n\n{compared}"
 
 
 def _peak(results: Results) -> str:
@@ -402,19 +388,6 @@ def _abuse(results: Results) -> str:
                 f"{one['peak_mb']:,} MB",
             )
             for label, one in rows.items()
-        ),
-    )
-
-
-def _read_sql(results: Results) -> str:
-    run = results["read-sql"]
-    later = {name: median(seconds[1:]) for name, seconds in run["seconds"].items()}
-    baseline = next(iter(later.values()))
-    return table(
-        (f"Reading {run['rows']:,} rows into Arrow", "First read", "Later reads", "Relative"),
-        (
-            (name, f"{run['seconds'][name][0]:.1f} s", f"{seconds:.1f} s", f"{seconds / baseline:.1f}×")
-            for name, seconds in later.items()
         ),
     )
 
@@ -491,9 +464,8 @@ _TABLES: dict[str, Callable[[Results], str]] = {
     "peak": _peak,
     "abuse": _abuse,
     "history": _history,
-    "loading": _loading,
+    "breadth": _breadth,
     "tenants": _tenants,
-    "read-sql": _read_sql,
     "vectors": _vectors,
     "runs": _runs,
 }
