@@ -217,6 +217,7 @@ def test_write_is_checked_when_it_leaves_the_gateways_queue(direct, monkeypatch)
             queued = pool.submit(own.execute, INSERT)
             time.sleep(0.3)
             login.is_valid = False
+            time.sleep(2 * limits.ACCESS_RECHECK_SECONDS)  # the gateway trusts a more recent check
         assert isinstance(queued.exception(), raylite.Unauthorized)
     assert count(direct) == 2
 
