@@ -141,7 +141,9 @@ class DatabaseCreator:
 
     async def _wake_new_fork(self, entry: DatabaseEntry) -> DatabaseEntry:
         with contextlib.suppress(Error):  # the fork exists, and its first query waits for the wake
-            return await self._waker.wake(entry.name)
+            woken = await self._waker.wake(entry.name)
+            if woken.database_id == entry.database_id:  # otherwise, another database has taken the name
+                return woken
         return entry
 
     @handles(UndeleteDatabase, Needs.CURRENT_SYSTEM)

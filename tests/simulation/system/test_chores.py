@@ -16,6 +16,7 @@ from raylite.actors.backup import positions
 from raylite.actors.cold import erasure
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.erasure.eraser import Eraser
+from raylite.actors.registry.lifecycle.creation import DatabaseCreator
 from raylite.actors.registry.placement.reconciler import DatabaseActorReconciler
 from raylite.client.admin.primaries import PrimaryCaller
 from raylite.protocol import operations as ops
@@ -355,6 +356,26 @@ def test_fork_waits_for_a_registry_that_has_gone_away_during_the_copy():
 
         PrimaryCaller.call = copy_and_lose_registry
         assert await rows(await database.fork("branch")) == [1]
+
+    used(use, config=SHARED)
+
+
+@pytest.mark.slow
+def test_fork_returns_no_database_that_has_taken_its_name(monkeypatch):
+    async def use(system, driver):
+        database, wake = await shop_with(driver, 1), DatabaseCreator._wake_new_fork
+
+        async def take_name():
+            await rename(driver, "branch", "twig")
+            await admin_of(driver).send(ops.CreateDatabase("branch"))
+
+        async def wake_late(creator, entry):
+            await driver.start(take_name())
+            return await wake(creator, entry)
+
+        monkeypatch.setattr(DatabaseCreator, "_wake_new_fork", wake_late)
+        with pytest.raises(DatabaseNotFound):
+            await rows(await database.fork("branch"))
 
     used(use, config=SHARED)
 
