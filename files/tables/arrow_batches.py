@@ -73,13 +73,16 @@ class ArrowToSqliteConverter:
         """
         check_column_names(schema.names)
         index = SavedPandasIndex(schema, rows, self._target, option=self.load_options.index)
-        for field in schema:
-            if _has_periods(field) and not index.drops(field.name):
+        kept = [one for one in schema.names if not index.drops(one)]
+        for field in map(schema.field, kept):
+            if _has_periods(field):
                 raise _unconvertible_column_error(field.name, "SQLite has no equivalent of pandas' periods")
         # `Schema.empty_table` would import pandas, which takes tens of megabytes.
         empty = pa.RecordBatch.from_arrays([pa.nulls(0, one.type) for one in schema], schema=schema)
-        yield from index.add_or_drop_index_columns(
-            batch for data in itertools.chain([empty], parts) for batch in batches_from_arrow(data, self)
+        yield from index.name_index_columns(
+            batch
+            for data in itertools.chain([empty], parts)
+            for batch in batches_from_arrow(data.select(kept), self)
         )
 
     def batches_from_pandas(self, frame: pd.DataFrame) -> Iterator[ColumnBatch]:

@@ -79,19 +79,15 @@ class SavedPandasIndex:
         """Return whether a column of the source is a level of an index that is not wanted."""
         return self._new_names.get(name, name) is None
 
-    def add_or_drop_index_columns(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
-        """Yield the batches with the index as named columns, or without it if it is not wanted."""
+    def name_index_columns(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
+        """Yield the batches with a wanted index as named columns. They must lack the columns that it `drops`."""
         start = 0
         for batch in batches:
             end = start + max((len(one.values) for one in batch.values()), default=0)
             index = {
                 name: ColumnValues.from_values(list(keys[start:end])) for name, keys in self._ranges.items()
             }
-            yield index | {
-                new: column
-                for name, column in batch.items()
-                if (new := self._new_names.get(name, name)) is not None
-            }
+            yield index | {self._new_names.get(name) or name: column for name, column in batch.items()}
             start = end
 
 

@@ -190,6 +190,8 @@ def test_unsuitable_source_is_refused(source, message):
 def test_index_of_periods_can_be_left_out():
     schema = pa.schema([PERIOD, ("n", pa.int64())], {"pandas": '{"index_columns": ["v"]}'})
     assert read(pa.table([[648], [1]], schema), index=False).rows == [(1,)]
+    frame = pd.DataFrame({"n": [1]}, index=pd.period_range("2024-01", periods=1, freq="M"))
+    assert read(pa.Table.from_pandas(frame), index=False).rows == [(1,)]
 
 
 def test_stream_is_consumed_one_batch_at_a_time_in_bounded_chunks():
