@@ -21,7 +21,6 @@ from django.core.management import call_command
 
 import raylite
 
-ZONE = datetime.timezone(datetime.timedelta(hours=2))
 settings.configure(
     DATABASES={"default": {"ENGINE": "raylite.django", "NAME": "shop", "OPTIONS": {"timeout": 20}}},
     INSTALLED_APPS=[
