@@ -88,8 +88,8 @@ class ActorStatus(msgspec.Struct, frozen=True):
         lag_ms: A replica's replication lag. It is 0 if the replica has caught up, `confirm_lag_ms` while the replica
             is catching up, and None if the lag is unknown.
         wal_bytes: The size of the SQLite write-ahead log.
-        databases: For a follower, the number of databases whose logs it stores. For a host, the number of its guests,
-            which are the primaries and replicas that it runs.
+        databases: For a follower, the number of databases whose logs it stores. For a host, the number of its
+            primaries and replicas.
         answering: The number of followers that respond to a primary.
         needed: The number of followers that a primary needs for a quorum.
         problems: A description of each current problem. The tuple is empty if the actor is healthy.
@@ -97,12 +97,12 @@ class ActorStatus(msgspec.Struct, frozen=True):
         verified_seconds: The time since a primary last verified cold storage, or None before the first verification.
         idle_seconds: The time since a primary or replica last received a client's request.
         members: The names of a primary's followers. The tuple is empty while the membership is unknown or changing.
-        work: The actor's query counters, as a `Work` object. A host counts the queries of its present and past guests.
+        work: The actor's query counters, as a `Work` object. A host's include databases that have left it.
         database_bytes: The size of a primary's database.
         under_way: The number of queries in flight.
         syncs: The number of fsyncs of a follower's journal.
         sync_seconds: The total duration of the fsyncs of a follower's journal.
-        capacity: The maximum number of a host's guests.
+        capacity: The maximum number of a host's primaries and replicas.
         confirm_lag_ms: The time from the commit of a replica's newest log entry until the replica applied it, or None.
         progress: The long operations that run for the database in this process, such as
             `downloading: 120 of 2,000 pages`.

@@ -223,7 +223,7 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     help_glossaries={
         "Placements": {
             "auto": "Follow `raylite up --placement`. By default, the first few databases and the busiest ones are "
-            "dedicated, and the others are shared.",
+            "dedicated, and the others are hosted.",
             "dedicated": "The primary and each replica have a process of their own. After a failover or a drain, "
             "the database runs in a host for a short time.",
             "isolated": "Like dedicated, but the database never runs in a host. A failover takes longer, and needs "

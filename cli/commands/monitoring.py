@@ -45,8 +45,8 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
     names a custom routing policy, and that policy's latest failure. In a wide terminal, the table of actors has extra
     columns for node, uptime and database size.
 
-    A host has one row for all its guests, which are the primaries and replicas that it runs. The row shows their
-    number, their total sizes, and their worst lag and quorum.
+    A host has one row for all its primaries and replicas. The row shows their number, their total sizes, and their
+    worst lag and quorum.
 
     The exit status is 1 if an actor is still starting, does not respond or reports a problem. Without Ray's head node,
     the command cannot find the actors. It then says so within seconds, and the exit status is 1.
