@@ -214,7 +214,7 @@ def test_soak(tmp_path_factory):
         say(f"restored {len(restored)} tenants, with {sum(one['total'] for one in restored.values())} rows")
 
     failures = [one for one in events if one.error]
-    assert not [one for one in failures if not any(a < one.time and one.began < b for a, b in soak.faults)][
-        :10
-    ]
-    assert not resources.growth(soak.samples[25:35], soak.samples[35:], STORAGE)
+    unexcused = [one for one in failures if not any(a < one.time and one.began < b for a, b in soak.faults)]
+    growth = resources.growth(soak.samples[25:35], soak.samples[35:], STORAGE)
+    stolen = [round(resources.median([one], "stolen_cpu_%")) for one in soak.samples]
+    assert not growth + unexcused[:10], f"a hypervisor took these percentages of each minute's CPU: {stolen}"

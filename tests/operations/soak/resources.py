@@ -32,6 +32,7 @@ def sample(machines):
                 found["descriptors"][f"{name} {kind}"] += process.num_fds()
                 found["threads"][f"{name} {kind}"] += process.num_threads()
     found["disk_mb"].update({f"{one.name} disk": shutil.disk_usage(one.data).used / 1e6 for one in machines})
+    found["stolen_cpu_%"]["since the last sample"] = psutil.cpu_times_percent().steal
     return dict(found)
 
 
