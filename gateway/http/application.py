@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from fastapi import APIRouter, FastAPI
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
@@ -106,11 +106,15 @@ def application(
         finally:
             await rest.close()
 
+    async def document(request: Request) -> Response:
+        prefix = request.scope.get("root_path", "").rstrip("/")
+        return JSONResponse(app.openapi() | ({"servers": [{"url": prefix}]} if prefix else {}))
+
+    # With an `openapi_url`, FastAPI would add pages that load scripts from other sites.
     app = D1Application(
-        title="raylite", description=_OPENAPI_DESCRIPTION, docs_url=None, redoc_url=None, lifespan=lifespan
+        title="raylite", description=_OPENAPI_DESCRIPTION, openapi_url=None, lifespan=lifespan
     )
-    document = cast("Route", app.routes[0])  # /openapi.json, at which newer FastAPIs answer only GET
-    app.add_route(document.path, document.endpoint, ["HEAD"], include_in_schema=False)
+    app.add_route("/openapi.json", document, ["GET", "HEAD"], include_in_schema=False)
     app.include_router(rest.router)
     app.add_fast_routes(D1BindingRoutes(databases, authorizer).routes())
     app.add_exception_handler(HTTPException, _unmatched_route_response)

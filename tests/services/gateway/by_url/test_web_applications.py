@@ -51,6 +51,13 @@ def test_mounted_application_serves_handles_and_downloads(direct, tokens):
 
 
 @pytest.mark.slow
+def test_mounted_document_names_its_prefix_and_has_no_pages(direct):
+    with mounted() as url:
+        assert json.loads(send(f"{url}/api/db/openapi.json")[2])["servers"] == [{"url": "/api/db"}]
+        assert [send(f"{url}/api/db/{page}")[0] for page in ("docs", "redoc")] == [404, 404]
+
+
+@pytest.mark.slow
 def test_cookie_selects_the_tenant(direct):
     class Login:
         async def check(self, token, scope, database, request):
