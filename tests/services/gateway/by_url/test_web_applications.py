@@ -54,6 +54,7 @@ def test_mounted_application_serves_handles_and_downloads(direct, tokens):
 def test_mounted_document_names_its_prefix_and_has_no_pages(direct):
     with mounted() as url:
         assert json.loads(send(f"{url}/api/db/openapi.json")[2])["servers"] == [{"url": "/api/db"}]
+        assert send(f"{url}/api/db/openapi.json", method="HEAD")[0] == 200
         assert [send(f"{url}/api/db/{page}")[0] for page in ("docs", "redoc")] == [404, 404]
 
 
