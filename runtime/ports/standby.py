@@ -65,8 +65,12 @@ class StandbyLink:
         try:
             self.notice = await self._call(STANDBY_ACTOR_NAME, "watch", known_version, seconds=seconds)
         except Error:
-            self.notice = StandbyNotice(endpoints=self.notice.endpoints)
-        self._stale_at = boottime() + NOTICE_POLL_SECONDS + _CHECK_TIMEOUT_SECONDS
+            # A busy standby can be late for a long poll. The next poll has no version, so it is answered at once.
+            actors = self.notice.stands_in_for if known_version else ()
+            self.notice = StandbyNotice("", actors, self.notice.endpoints)
+            return False
+        finally:
+            self._stale_at = boottime() + NOTICE_POLL_SECONDS + _CHECK_TIMEOUT_SECONDS
         for call, (actor, loop) in self._pending.copy().items():
             if actor in self.notice.stands_in_for:
                 with contextlib.suppress(RuntimeError):  # the caller's loop has closed

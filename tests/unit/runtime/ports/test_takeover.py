@@ -1,4 +1,4 @@
-"""An operation that a takeover interrupts goes to the standby only if its effect permits that."""
+"""When calls go to the standby. An operation that a takeover interrupts does so only if its effect permits that."""
 
 import asyncio
 
@@ -59,3 +59,29 @@ def test_refusal_by_the_standby_does_not_deny_an_interrupted_change():
         perform_during_takeover(READ, refuse)
     with pytest.raises(Unreachable, match="the standby has taken over"):
         perform_during_takeover(REPEATABLE, refuse)
+
+
+@pytest.mark.parametrize(("missed", "receiver"), [(1, "standby"), (2, "registry")])
+def test_caller_leaves_the_standby_only_after_two_missed_polls(missed, receiver):
+    async def main():
+        versions, has_missed = [], asyncio.Event()
+
+        async def call(actor, method, *arguments, seconds):
+            if method != "watch":
+                return actor
+            versions.append(arguments[0])
+            if len(versions) == 1:
+                return StandbyNotice("serving", ("registry",))
+            if len(versions) <= 1 + missed:
+                raise Unreachable(actor, "no response")
+            has_missed.set()
+            return await asyncio.Event().wait()
+
+        link = StandbyLink(call)
+        following = asyncio.create_task(link.follow())
+        await has_missed.wait()
+        assert await RegistryClient(link.call).perform(ONCE) == receiver
+        assert versions == ["", "serving", *[""] * missed]
+        following.cancel()
+
+    asyncio.run(main())
