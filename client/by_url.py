@@ -16,13 +16,21 @@ from raylite.policies.placement.location import REGIONAL, LocationRequest, may_h
 from raylite.protocol import operations as ops
 from raylite.protocol.config import DEFAULT_CONFIG, config_with_overrides
 from raylite.protocol.database_limits import LimitChanges
-from raylite.protocol.errors import DatabaseExists, DatabaseNotFound, ParameterError, Unavailable
+from raylite.protocol.errors import (
+    DatabaseExists,
+    DatabaseNotFound,
+    OutcomeUnknown,
+    ParameterError,
+    Unavailable,
+)
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.hrana.extension import CLIENT_SETTINGS
+from raylite.protocol.limits import ACTOR_START_TIMEOUT_SECONDS
 from raylite.protocol.names import checked_database_name
 from raylite.router.remote.address import DatabaseUrl
 from raylite.router.remote.gateway import GatewayClient
 from raylite.router.remote.transport import GatewayRouter, look_up
+from raylite.runtime.platform.retry import retry
 
 
 async def connect(
@@ -47,19 +55,18 @@ async def connect(
         if not create:
             raise
     admin = GatewayAdmin(gateway)
-    with suppress(DatabaseExists):
-        created = await admin.send(
-            ops.CreateDatabase(
-                name,
-                location_hint,
-                "auto",
-                placement,
-                where.durability,
-                where.allowed_regions,
-                where.jurisdiction,
-                limits=limits,
-            )
-        )
+    operation = ops.CreateDatabase(
+        name,
+        location_hint,
+        "auto",
+        placement,
+        where.durability,
+        where.allowed_regions,
+        where.jurisdiction,
+        limits=limits,
+    )
+    with suppress(DatabaseExists):  # also if an earlier attempt has created it
+        created = await retry(lambda: admin.send(operation), {OutcomeUnknown: ACTOR_START_TIMEOUT_SECONDS})
         if may_have_warning(created) or where.durability == REGIONAL:
             with suppress(Unavailable):  # the database exists in any case
                 if warning := (await admin.send(ops.GetStatus(database=name))).warning:

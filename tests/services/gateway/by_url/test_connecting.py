@@ -319,6 +319,23 @@ def test_write_applies_once_through_another_gateway(balanced, faults):
     assert count(db) == 3
 
 
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_connect_repeats_a_creation_whose_outcome_is_unknown(direct, tokens, has_arrived):
+    gateway, statuses = Balancer(), [502]
+
+    async def proxy(scope, receive, send):
+        if not (statuses and scope.get("method") == "POST" and scope["path"].endswith("/database")):
+            return await gateway(scope, receive, send)
+        if has_arrived:
+            await gateway(scope, receive, asyncio.Queue().put)
+        return await Response("from the proxy", statuses.pop())(scope, receive, send)
+
+    with serving(proxy, websocket=True) as url:
+        db = raylite.connect(f"{url}/db/{direct.name}-new", token=tokens["admin"], create=True)
+        db.execute("CREATE TABLE t (v)")
+    assert (statuses, count(raylite.connect(f"{direct.name}-new"))) == ([], 0)
+
+
 def test_lost_response_in_a_transaction_frees_the_writer(balanced, direct):
     balancer, db = balanced
     transaction = db.transaction()
