@@ -82,12 +82,13 @@ def test_ui(db):
     )
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=variables) as server:
         try:
-            line = server.stderr.readline()
-            address = re.match(r"Open (\S+)", line)
-            assert address, line
+            earlier = ""  # such as the warnings of a new dependency
+            while not (address := re.match(r"Open (\S+)", line := server.stderr.readline())):
+                assert line, earlier
+                earlier += line
             browser.open(address[1], timeout=120).close()
             with browser.open(urljoin(address[1], f"/database/{db.name}?tab=tables"), timeout=120) as page:
                 assert b"List of tables" in page.read()  # only the page of an opened database has it
         finally:
             server.kill()
-        assert "Traceback" not in server.stderr.read()
+        assert "Traceback" not in earlier + server.stderr.read()
