@@ -68,14 +68,14 @@ class StandbyLink:
             # A busy standby can be late for a long poll. The next poll has no version, so it is answered at once.
             actors = self.notice.stands_in_for if known_version else ()
             self.notice = StandbyNotice("", actors, self.notice.endpoints)
+        self._stale_at = boottime() + NOTICE_POLL_SECONDS + _CHECK_TIMEOUT_SECONDS
+        if not self.notice.version:
             return False
-        finally:
-            self._stale_at = boottime() + NOTICE_POLL_SECONDS + _CHECK_TIMEOUT_SECONDS
         for call, (actor, loop) in self._pending.copy().items():
             if actor in self.notice.stands_in_for:
                 with contextlib.suppress(RuntimeError):  # the caller's loop has closed
                     loop.call_soon_threadsafe(self._abort, call)
-        return bool(self.notice.version)
+        return True
 
     async def call(self, actor: str, method: str, /, *arguments: object, seconds: float) -> Any:
         """Call the registry or the routing actor, or the standby in its place.
