@@ -14,11 +14,13 @@ from raylite.client.admin.by_url import GatewayAdmin, check_may_name_database
 from raylite.client.database import AsyncDatabase
 from raylite.policies.placement.location import REGIONAL, LocationRequest, may_have_warning
 from raylite.protocol import operations as ops
+from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.config import DEFAULT_CONFIG, config_with_overrides
 from raylite.protocol.database_limits import LimitChanges
 from raylite.protocol.errors import (
     DatabaseExists,
     DatabaseNotFound,
+    Error,
     OutcomeUnknown,
     ParameterError,
     Unavailable,
@@ -65,13 +67,27 @@ async def connect(
         where.jurisdiction,
         limits=limits,
     )
-    with suppress(DatabaseExists):  # also if an earlier attempt has created it
-        created = await retry(lambda: admin.send(operation), {OutcomeUnknown: ACTOR_START_TIMEOUT_SECONDS})
+    with suppress(DatabaseExists):
+        created = await _create(admin, operation)
         if may_have_warning(created) or where.durability == REGIONAL:
             with suppress(Unavailable):  # the database exists in any case
                 if warning := (await admin.send(ops.GetStatus(database=name))).warning:
                     warnings.warn(warning, RuntimeWarning, stacklevel=2)
     return await _open(gateway, name, where)
+
+
+async def _create(admin: GatewayAdmin, operation: ops.CreateDatabase) -> DatabaseInfo:
+    """Repeat a creation whose response is lost. `DatabaseExists` can then be the result of the first attempt."""
+    try:
+        return await admin.send(operation)
+    except OutcomeUnknown as doubt:
+        seconds = ACTOR_START_TIMEOUT_SECONDS
+        try:
+            return await retry(lambda: admin.send(operation), {OutcomeUnknown: seconds, Unavailable: seconds})
+        except DatabaseExists:
+            raise
+        except Error as error:
+            raise doubt from error  # the refusal would deny that the first attempt made the database
 
 
 async def _open(gateway: GatewayClient, name: str, where: LocationRequest) -> AsyncDatabase:

@@ -18,7 +18,9 @@ from tests.support.http_server import new_token, serving
 import raylite
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.client import catalogue, lifecycle
+from raylite.client.admin.by_url import GatewayAdmin
 from raylite.protocol import limits
+from raylite.protocol.errors import Unreachable
 from raylite.router.background import background
 from raylite.router.remote.gateway import GatewayClient
 
@@ -334,6 +336,22 @@ def test_connect_repeats_a_creation_whose_outcome_is_unknown(direct, tokens, has
         db = raylite.connect(f"{url}/db/{direct.name}-new", token=tokens["admin"], create=True)
         db.execute("CREATE TABLE t (v)")
     assert (statuses, count(raylite.connect(f"{direct.name}-new"))) == ([], 0)
+
+
+def test_refused_repeat_does_not_deny_a_creation(url, tokens, monkeypatch):
+    errors = [
+        raylite.OutcomeUnknown("new", "lost"),
+        Unreachable("the gateway", "refused"),
+        raylite.ParameterError("no"),
+    ]
+
+    async def fail(*_):
+        raise errors.pop(0)
+
+    monkeypatch.setattr(GatewayAdmin, "send", fail)
+    with pytest.raises(raylite.OutcomeUnknown):
+        raylite.connect(f"{url}-new", token=tokens["admin"], create=True)
+    assert not errors
 
 
 def test_lost_response_in_a_transaction_frees_the_writer(balanced, direct):
