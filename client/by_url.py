@@ -11,28 +11,20 @@ import msgspec
 
 from raylite.client import pickles
 from raylite.client.admin.by_url import GatewayAdmin, check_may_name_database
+from raylite.client.admin.doubt import repeat_while_in_doubt
 from raylite.client.database import AsyncDatabase
 from raylite.policies.placement.location import REGIONAL, LocationRequest, may_have_warning
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseInfo
 from raylite.protocol.config import DEFAULT_CONFIG, config_with_overrides
 from raylite.protocol.database_limits import LimitChanges
-from raylite.protocol.errors import (
-    DatabaseExists,
-    DatabaseNotFound,
-    Error,
-    OutcomeUnknown,
-    ParameterError,
-    Unavailable,
-)
+from raylite.protocol.errors import DatabaseExists, DatabaseNotFound, ParameterError, Unavailable
 from raylite.protocol.hosting import PlacementMode
 from raylite.protocol.hrana.extension import CLIENT_SETTINGS
-from raylite.protocol.limits import ACTOR_START_TIMEOUT_SECONDS
 from raylite.protocol.names import checked_database_name
 from raylite.router.remote.address import DatabaseUrl
 from raylite.router.remote.gateway import GatewayClient
 from raylite.router.remote.transport import GatewayRouter, look_up
-from raylite.runtime.platform.retry import retry
 
 
 async def connect(
@@ -67,27 +59,20 @@ async def connect(
         where.jurisdiction,
         limits=limits,
     )
-    with suppress(DatabaseExists):
-        created = await _create(admin, operation)
-        if may_have_warning(created) or where.durability == REGIONAL:
-            with suppress(Unavailable):  # the database exists in any case
-                if warning := (await admin.send(ops.GetStatus(database=name))).warning:
-                    warnings.warn(warning, RuntimeWarning, stacklevel=2)
+    # The first attempt alone can take `operation.seconds`.
+    created = await repeat_while_in_doubt(lambda: _create_if_missing(admin, operation), 2 * operation.seconds)
+    if created and (may_have_warning(created) or where.durability == REGIONAL):
+        with suppress(Unavailable):  # the database exists in any case
+            if warning := (await admin.send(ops.GetStatus(database=name))).warning:
+                warnings.warn(warning, RuntimeWarning, stacklevel=2)
     return await _open(gateway, name, where)
 
 
-async def _create(admin: GatewayAdmin, operation: ops.CreateDatabase) -> DatabaseInfo:
-    """Repeat a creation whose response is lost. `DatabaseExists` can then be the result of the first attempt."""
+async def _create_if_missing(admin: GatewayAdmin, operation: ops.CreateDatabase) -> DatabaseInfo | None:
     try:
         return await admin.send(operation)
-    except OutcomeUnknown as doubt:
-        seconds = ACTOR_START_TIMEOUT_SECONDS
-        try:
-            return await retry(lambda: admin.send(operation), {OutcomeUnknown: seconds, Unavailable: seconds})
-        except DatabaseExists:
-            raise
-        except Error as error:
-            raise doubt from error  # the refusal would deny that the first attempt made the database
+    except DatabaseExists:
+        return None
 
 
 async def _open(gateway: GatewayClient, name: str, where: LocationRequest) -> AsyncDatabase:

@@ -4,19 +4,12 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
+from raylite.client.admin.doubt import repeat_while_in_doubt
 from raylite.client.runtime import Runtime
 from raylite.protocol import limits
 from raylite.protocol import operations as ops
 from raylite.protocol.catalogue import DatabaseEntry
-from raylite.protocol.errors import (
-    DatabaseNotFound,
-    Invalid,
-    NoQuorum,
-    NotPrimary,
-    OutcomeUnknown,
-    Unavailable,
-    Unreachable,
-)
+from raylite.protocol.errors import DatabaseNotFound, NoQuorum, NotPrimary, Unreachable
 from raylite.runtime.platform.machine import boottime
 from raylite.runtime.platform.retry import retry
 from raylite.runtime.ports.registry import LookUp, WaitUntilReady
@@ -46,30 +39,13 @@ async def change_catalogue(runtime: Runtime, operation: ops.Operation[ResultT], 
     Raises:
         OutcomeUnknown: `subject` may or may not have changed.
     """
-    doubt: OutcomeUnknown | None = None
     if not operation.is_repeatable:
         # A registry that has just responded to this read also responds to the change, even if it then moves.
         await ask_registry(runtime, WaitUntilReady())
-
-    async def attempt() -> ResultT:
-        nonlocal doubt
-        try:
-            return await _send_to_staying_registry(runtime, operation, subject)
-        except OutcomeUnknown as error:
-            doubt = error
-            raise
-        except Unavailable as error:
-            if doubt is None:
-                raise
-            raise doubt from error  # an earlier attempt may have made the change
-
     seconds = operation.seconds / 2 if operation.is_repeatable else 0.0
-    try:
-        return await retry(attempt, {OutcomeUnknown: seconds})
-    except Invalid as error:
-        if doubt is None:
-            raise
-        raise doubt from error
+    return await repeat_while_in_doubt(
+        lambda: _send_to_staying_registry(runtime, operation, subject), seconds
+    )
 
 
 async def _send_to_staying_registry(

@@ -21,6 +21,7 @@ from raylite.client import catalogue, lifecycle
 from raylite.client.admin.by_url import GatewayAdmin
 from raylite.protocol import limits
 from raylite.protocol.errors import Unreachable
+from raylite.protocol.operations import CreateDatabase
 from raylite.router.background import background
 from raylite.router.remote.gateway import GatewayClient
 
@@ -352,6 +353,20 @@ def test_refused_repeat_does_not_deny_a_creation(url, tokens, monkeypatch):
     with pytest.raises(raylite.OutcomeUnknown):
         raylite.connect(f"{url}-new", token=tokens["admin"], create=True)
     assert not errors
+
+
+def test_repeats_of_a_creation_end(url, tokens, monkeypatch):
+    attempts = []
+
+    async def lose(_admin, operation):
+        attempts.append(operation)
+        raise raylite.OutcomeUnknown("new", "lost")
+
+    monkeypatch.setattr(GatewayAdmin, "send", lose)
+    monkeypatch.setattr(CreateDatabase, "seconds", 0.2)
+    with pytest.raises(raylite.OutcomeUnknown):
+        raylite.connect(f"{url}-new", token=tokens["admin"], create=True)
+    assert len(attempts) > 1
 
 
 def test_lost_response_in_a_transaction_frees_the_writer(balanced, direct):
