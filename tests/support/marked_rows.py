@@ -1,9 +1,6 @@
 """Rows with a marker, and the files in which the marker is readable."""
 
-import contextlib
-import re
-
-import zstandard
+from tests.support.marker_search import files_with
 
 import raylite
 
@@ -12,17 +9,7 @@ MARKER = "a-marker-that-must-not-leak"
 
 def files_with_marker(folder):
     """Return the files that hold the marker, plainly or in any zstd frame."""
-    found = []
-    for path in folder.rglob("*"):
-        with contextlib.suppress(OSError):
-            parts = [data := path.read_bytes()]
-            for start in re.finditer(re.escape(zstandard.FRAME_HEADER), data):
-                with contextlib.suppress(zstandard.ZstdError):
-                    parts.append(
-                        zstandard.ZstdDecompressor().decompressobj().decompress(data[start.start() :])
-                    )
-            found += [path] * any(MARKER.encode() in one for one in parts)
-    return found
+    return files_with(MARKER, folder)
 
 
 def filled(name, **options):

@@ -6,6 +6,7 @@ finds the marker before it is removed.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -19,11 +20,16 @@ from raylite.actors.cold.store import Store
 def files_with(marker: str | bytes, *directories: Path) -> list[Path]:
     """Return the files below these directories that hold the marker. Cold storage in a folder is searched too."""
     found = []
-    for path in sorted(one for directory in directories for one in directory.rglob("*")):
+    for path in sorted(one for directory in directories for one in _files_below(directory)):
         with suppress(FileNotFoundError):  # a running system has deleted it
             if path.is_file() and holds(path.read_bytes(), marker):
                 found.append(path)
     return found
+
+
+def _files_below(directory: Path) -> list[Path]:
+    """List the files. A running system can delete a folder meanwhile, on which Python 3.11's `rglob` fails."""
+    return [Path(folder, name) for folder, _, names in os.walk(directory) for name in names]
 
 
 def objects_with(marker: str | bytes, store: Store) -> list[str]:
