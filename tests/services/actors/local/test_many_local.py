@@ -6,7 +6,7 @@ import sys
 import pytest
 
 PROGRAM = """
-import resource, sys
+import os, resource, sys
 resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
 import raylite
 
@@ -16,13 +16,13 @@ with raylite.local(sys.argv[1]):
         database.prepare(f"CREATE TABLE t AS SELECT {number} AS n").run()
     for number, database in enumerate(databases):
         assert database.with_session("first-primary").prepare("SELECT n FROM t").raw() == [[number]]
-    print(sum(database.info().asleep for database in databases))
+    print(len(os.listdir("/dev/fd")))
 """
 
 
 @pytest.mark.release
-def test_local_system_hibernates_databases_before_it_runs_out_of_file_descriptors(tmp_path):
+def test_local_system_leaves_half_of_the_file_descriptors_to_the_program(tmp_path):
     command = [sys.executable, "-c", PROGRAM, str(tmp_path), "160"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)
     assert (done.returncode, done.stderr) == (0, "")
-    assert 0 < int(done.stdout) < 160
+    assert int(done.stdout) <= 512
