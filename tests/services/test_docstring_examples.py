@@ -24,7 +24,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from tests.support.doc_examples import EXAMPLE, NEED_RAY
+from tests.support.doc_examples import EXAMPLE, NEED_RAY, ROOT
 
 SHOP = """
 CREATE TABLE orders (id INTEGER PRIMARY KEY, customer TEXT, qty INTEGER);
@@ -34,10 +34,11 @@ INSERT INTO orders VALUES (1, 'ada', 3), (2, 'grace', 5);
 
 @pytest.mark.release
 def test_every_example_of_the_public_api_runs(tmp_path: Path) -> None:
+    path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(ROOT)]))  # for `tests.support`
     done = subprocess.run(
         [sys.executable, "-P", __file__],
         cwd=tmp_path,
-        env=os.environ | {"RAYLITE_DATA": str(tmp_path / "data")},
+        env=os.environ | {"RAYLITE_DATA": str(tmp_path / "data"), "PYTHONPATH": path},
         capture_output=True,
         text=True,
         timeout=100,
@@ -51,9 +52,7 @@ def test_every_example_of_the_public_api_runs(tmp_path: Path) -> None:
         "raylite.serve.TaskQueue",
         "raylite_db",
     }
-    page = "".join(
-        one.read_text() for one in (Path(__file__).parents[2] / "docs/reference").glob("python-*.md")
-    )
+    page = "".join(one.read_text() for one in ROOT.glob("docs/reference/python-*.md"))
     sections = [one for one in re.split(r"^#+ ", page, flags=re.MULTILINE) if "**Example**" in one]
     covered = {*passed, *NEED_RAY, "raylite.local"}
     names = [one.split()[0] for one in sections]
