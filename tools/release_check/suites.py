@@ -39,6 +39,7 @@ DEADLINE_MINUTES = {
     "operations/scenarios": 60,
     "operations/soak": 80,
     "operations/upgrade": 45,
+    "portable": 60,
     "recovery": 45,
     "release": 90,
     "seeds/backups": 90,
