@@ -65,7 +65,7 @@ MUTANTS = {
         (DatabaseMover, "_prepare_node", returning(None)),
     ),
     "tries the same node again": (
-        25,
+        32,
         "the next node is tried",
         (ActorLocations, "record_failure", lambda *_: None),
     ),
