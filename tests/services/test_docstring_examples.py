@@ -52,7 +52,7 @@ def test_every_example_of_the_public_api_runs(tmp_path: Path) -> None:
         "raylite.serve.TaskQueue",
         "raylite_db",
     }
-    page = "".join(one.read_text() for one in ROOT.glob("docs/reference/python-*.md"))
+    page = "".join(one.read_text() for one in (ROOT / "docs/reference").glob("python-*.md"))
     sections = [one for one in re.split(r"^#+ ", page, flags=re.MULTILINE) if "**Example**" in one]
     covered = {*passed, *NEED_RAY, "raylite.local"}
     names = [one.split()[0] for one in sections]
